@@ -481,7 +481,7 @@ SENT_VERSIONS_SAVED_MAX = 3
 
 A version is saved if the local file was replaced, and at a takeover. Each one takes the space of a full copy.
 """
-SENT_EPOCHS_READ_MAX = 16
+SENT_EDITIONS_READ_MAX = 16
 """Base images of one keyspace that are considered, the latest first. A sender keeps at most two."""
 WRITER_TERMS_KEPT = 32
 """Earlier writers that are recorded for a file under `sql keep`. A copy from before all of them cannot be identified,

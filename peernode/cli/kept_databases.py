@@ -68,14 +68,14 @@ def save_sent_database(node: Client, keyspace: str, saver: KeyspaceSaver, report
     if first is None or not isinstance(first.value, bytes) or unpack_image(first.value) is None:
         return False
     store, saved_ids = SentStore(node, keyspace), set[bytes]()
-    while (epoch := next(filter(store.has_image, store.epochs()), None)) and epoch.id not in saved_ids:
-        saved_ids.add(epoch.id)
-        saver.add_exactly(BlobKey(IMAGE_PREFIX + epoch.id, [epoch.value], None))
+    while (edition := next(filter(store.has_image, store.editions()), None)) and edition.id not in saved_ids:
+        saved_ids.add(edition.id)
+        saver.add_exactly(BlobKey(IMAGE_PREFIX + edition.id, [edition.value], None))
         count = 0
-        for value in takewhile(epoch.parse, store.values(epoch, 0, epoch.head.end)):
-            saver.add(Item(epoch.key(count), value, ""))
+        for value in takewhile(edition.parse, store.values(edition, 0, edition.head.end)):
+            saver.add(Item(edition.key(count), value, ""))
             count += 1
-        if count == epoch.head.end:
+        if count == edition.head.end:
             if gap := store.gap() or deleted_tail(node, keyspace, store):
                 text = f"only an earlier version of the database is saved, because {gap}"
                 report.skip(Skipped(keyspace.encode(), text, is_failure=True))
@@ -90,7 +90,7 @@ def sender_conflict(node: Client, keyspace: str) -> str:
     definition = node.keyspace(keyspace)
     if definition["policy"] != "lww" or definition.get("placement"):
         return ""
-    if not SentStore(node, keyspace).epochs():
+    if not SentStore(node, keyspace).editions():
         return ""
     return (
         "the cluster has a version of this database, which only its sender replaces; to get the saved one, "

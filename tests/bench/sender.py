@@ -47,8 +47,8 @@ def measure(bridges: Bridges, megabytes: int, mode: str, seconds: float, code: s
 
         def stored_bytes() -> int:
             store = SentStore(node, bridges.keyspace)
-            epoch = store.epochs()[0]
-            return sum(map(len, store.values(epoch, 0, epoch.records)))
+            edition = store.editions()[0]
+            return sum(map(len, store.values(edition, 0, edition.records)))
 
         seconds_until(lambda: rows(copy, "SELECT count(*) FROM sale"), 0.2)
         pause_for(megabytes / 50)  # the third node is still fetching the image

@@ -130,7 +130,7 @@ def test_a_sender_of_0_5_is_upgraded_and_downgraded_without_an_upload(daemons, t
                 sell()
                 wait_until(lambda: dump(copy) == dump(till), DEADLINE_S, "equal files")
             with shop.connect() as node:
-                images.add(SentStore(node, "till").epochs()[0].base.ref)
+                images.add(SentStore(node, "till").editions()[0].base.ref)
             machine.kill_bridge()
             machine.log.unlink()
             if machine is new:
@@ -161,7 +161,7 @@ def test_the_directory_of_a_sender_of_0_6_is_used_by_both_versions(daemons, tmp_
             machine.start_bridge(*KEEP, till, "--send-only")
             wait_until(lambda: dump(copy) == dump(till), DEADLINE_S, "equal files")
             with shop.connect() as node:
-                images.add(SentStore(node, "till").epochs()[0].base.ref)
+                images.add(SentStore(node, "till").editions()[0].base.ref)
             machine.kill_bridge()
     finally:
         for machine in (old, new, receiver):

@@ -40,7 +40,7 @@ class CopyPositions:
 
     def later_than(self, head: FileHead, store: SentStore) -> str:
         """Describe a copy or a sender that has had a later version than `head`, or return an empty string."""
-        known = {total for it in store.epochs() for total in it.totals} | {head.total, None}
+        known = {total for it in store.editions() for total in it.totals} | {head.total, None}
         for report in self._reports:
             if report["total"] not in known and (report["at_ms"] or 0) > head.at_ms:
                 place = f"{Path(report['place']).name} on {report['node']}"
@@ -59,13 +59,13 @@ def deleted_tail(node: Client, keyspace: str, store: SentStore) -> str:
 
     Logs reuse their keys, so only a tombstone that is later than the log's last row counts.
     """
-    if (epoch := next(filter(store.has_image, store.epochs()), None)) is None:
+    if (edition := next(filter(store.has_image, store.editions()), None)) is None:
         return ""
-    key = epoch.key(epoch.records)
+    key = edition.key(edition.records)
     if not (deleted := node.call("sync.keys", prefix=key, limit=1, keyspace=keyspace).get("deleted")):
         return ""
-    is_continued = epoch.records > max((it.end for it in epoch.image.inherited), default=0)
-    last_key = epoch.key(epoch.records - 1) if is_continued else IMAGE_PREFIX + epoch.id
+    is_continued = edition.records > max((it.end for it in edition.image.inherited), default=0)
+    last_key = edition.key(edition.records - 1) if is_continued else IMAGE_PREFIX + edition.id
     (last,) = node.get_many([last_key], keyspace=keyspace)
     if last and _timestamp(last.version) > _timestamp(deleted):
         return ""

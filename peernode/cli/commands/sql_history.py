@@ -281,10 +281,10 @@ def recover_current(
             warnings += (it["reason"] for it in awaited_parts(caught_up))
             warnings += ["it reaches no other member"] * page_store.is_cut_off()
             absent = caught_up["unreachable"]
-            writers = {it.head.writer for it in page_store.epochs()[:1]}
+            writers = {it.head.writer for it in page_store.editions()[:1]}
             warnings += (f"it cannot reach {it}" for it in absent if it not in writers)
             if (why := await_image(page_store, listener)) and not any(
-                map(page_store.has_image, page_store.epochs())
+                map(page_store.has_image, page_store.editions())
             ):
                 raise PeernodeError(
                     f"the database has not arrived on this node: {why}",
@@ -313,7 +313,7 @@ def recover_current(
         if copies and isinstance(page_store, SentStore):
             warnings += filter(None, [copies.later_than(head, page_store)])
         if take_over and isinstance(page_store, SentStore):
-            fence = highest_fence(page_store.epochs())
+            fence = highest_fence(page_store.editions())
             # Next to the file, a sender finds this whichever user and home it runs with.
             write_sidecar(target, successor_state(node.status()["cluster_id"], keyspace, head, fence))
             SenderFiles(target.resolve()).forget()

@@ -150,15 +150,15 @@ class Chain:
         (self.server.srv / "private" / name / "till.conf").write_text(name)
 
     def _sell_for_a_day(self, node: Client, till: Till) -> None:
-        """Sell until the log is long enough, and the sender has moved on from its first epoch to a lasting one."""
+        """Sell until the log is long enough, and the sender has moved on from its first edition to a lasting one."""
 
-        def has_lasting_epoch() -> bool:
+        def has_lasting_edition() -> bool:
             images = list(node.scan(IMAGE_PREFIX, keyspace=f"till/{self.first}"))
             return len(images) == 1 and bool(unpack_image(images[0].value)[0].inherited)
 
         sale, end = 0, self.sizes.old_sales + self.sizes.logged_sales
-        while sale < end or not has_lasting_epoch():
-            assert sale < end + 1000, "the sender has not begun a second epoch"
+        while sale < end or not has_lasting_edition():
+            assert sale < end + 1000, "the sender has not begun a second edition"
             self.await_sale(self.first, sale := till.sell())
 
     def _add_imitated_shops(self, node: Client) -> None:
@@ -230,7 +230,9 @@ class Chain:
         for _ in range(self.sizes.spare_sales):
             sale = till.sell()
             ((key, value),) = wait_until(partial(new_rows, known), PATIENCE_S, "a sale").items()
-            assert not key.startswith(IMAGE_PREFIX), "the sender has begun a new epoch; change --logged-sales"
+            assert not key.startswith(IMAGE_PREFIX), (
+                "the sender has begun a new edition; change --logged-sales"
+            )
             self.sales[sale] = Sale(key, value, checksum_of(till.path))
             known.add(key)
 

@@ -26,9 +26,9 @@ def test_a_killed_copy_continues_from_its_bookmark(bridges, monkeypatch):
     monkeypatch.setattr(sent_store, "LONG_LOG_RECORDS", 0)
     with bridges.cluster.connect("n1") as node:
         store = SentStore(node, bridges.keyspace)
-        epoch = store.epochs()[0]
+        edition = store.editions()[0]
         monkeypatch.setattr(store, "gap", lambda: "scanned")
         assert not store.look_for_gap(0)
-        record = unpack_record(next(store.values(epoch, 0, 1)))
-        store.put(record_key(b"zz", 7), pack(record._replace(fence=epoch.fence + 1)))
+        record = unpack_record(next(store.values(edition, 0, 1)))
+        store.put(record_key(b"zz", 7), pack(record._replace(fence=edition.fence + 1)))
         assert store.look_for_gap(0) == "scanned"

@@ -34,8 +34,8 @@ def test_a_copy_follows_a_sender(bridges):
     assert bridges.command("sql", "verify", copy, node="n2").returncode == 0
     assert bridges.command("sql", "verify", till).returncode == 0
     with bridges.cluster.connect("n1") as node:
-        epoch = SentStore(node, bridges.keyspace).epochs()[0]
-        node.put(record_key(epoch.id, epoch.records), b"junk", keyspace=bridges.keyspace)
+        edition = SentStore(node, bridges.keyspace).editions()[0]
+        node.put(record_key(edition.id, edition.records), b"junk", keyspace=bridges.keyspace)
         node.incr(b"image/counter", keyspace=bridges.keyspace)
     write(till, "INSERT INTO t VALUES ('third')")
     wait_for_values(copy, "first", "second", "third")

@@ -116,13 +116,13 @@ def test_a_restart_needs_no_new_image(bridges, daemons):
     wait_for_equal(till, copy)
     with bridges.cluster.connect("n1") as node:
         store = SentStore(node, bridges.keyspace)
-        before = store.epochs()[0].base.ref
+        before = store.editions()[0].base.ref
         for number in range(3):
             sender.kill()
             write(till, f"INSERT INTO t VALUES ('sale {number}')")
             sender.start()
             wait_for_equal(till, copy)
-        assert store.epochs()[0].base.ref == before and store.epochs()[0].log_bytes < 2000
+        assert store.editions()[0].base.ref == before and store.editions()[0].log_bytes < 2000
     assert saved_versions(till) == []
     backup, restored = bridges.directory / "all.jsonl", bridges.directory / "restored.db"
     assert bridges.command("backup", backup, node="n2").returncode == 0
@@ -216,6 +216,6 @@ def test_a_power_cut_takes_nothing_that_was_sent(daemons, tmp_path, mode, log):
             os.kill(sender, signal.SIGKILL)
             tracer.wait()
     calls = trace.read_text()[earlier:]
-    calls = calls.rpartition("image/")[2]  # the sale may begin an epoch that inherits the log
+    calls = calls.rpartition("image/")[2]  # the sale may begin an edition that inherits the log
     synced = re.findall(r"fsync\(\d+<.*/(.*?)>", calls[: re.search(r"kv\.put.*log/", calls).start()])
     assert synced == [log, "till.db", "till", "state"]

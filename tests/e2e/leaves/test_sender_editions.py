@@ -24,11 +24,11 @@ def test_a_leaf_that_is_cut_off_stores_nothing_and_sends_its_sales_later(fleet: 
     await_empty_outbox(leaf)
     with leaf.connect() as node:
         store, address = SentStore(node, "till"), fleet.hub.address
-        (epoch,), before = store.epochs(), values_of(leaf, "till")
-        assert not store.is_cut_off() and store.is_held_elsewhere(epoch)
+        (edition,), before = store.editions(), values_of(leaf, "till")
+        assert not store.is_cut_off() and store.is_held_elsewhere(edition)
         fleet.hub.terminate()
         fleet.wait_for(lambda: node.status()["leaf"]["member"] is None)
-        assert store.is_cut_off() and not store.is_held_elsewhere(epoch)
+        assert store.is_cut_off() and not store.is_held_elsewhere(edition)
     for _ in range(10):
         query(till, SALE)
     sender.wait_for_output("waiting for a connection to another member")
@@ -57,11 +57,11 @@ def test_a_hole_in_the_log_is_reported_and_repaired(fleet: Fleet) -> None:  # no
         def stored_total() -> int | None:
             return (head := SentStore(node, "till").head()) and head.total
 
-        epoch = SentStore(node, "till").epochs()[0]
+        edition = SentStore(node, "till").editions()[0]
         sender.process.send_signal(signal.SIGSTOP)
-        node.delete(epoch.key(3), keyspace="till")
+        node.delete(edition.key(3), keyspace="till")
         code, messages, sales = recover(fleet, "hub", "short.db")
-        assert (code, sales) == (8, [(3,)]) and epoch.key(3).decode() in messages
+        assert (code, sales) == (8, [(3,)]) and edition.key(3).decode() in messages
         saved = fleet.command("hub", "backup", fleet.directory / "all.jsonl")
         assert saved.returncode == 1 and "only an earlier version" in saved.stderr, saved
         late = fleet.start("hub", "sql", "keep", fleet.directory / "late.db", "-k", "till", "--receive-only")
@@ -75,7 +75,7 @@ def test_a_hole_in_the_log_is_reported_and_repaired(fleet: Fleet) -> None:  # no
         for item in list(node.scan("image/", keyspace="till")):
             node.delete(item.key, keyspace="till")
         sender.start()
-        fleet.wait_for(lambda: stored_total() == epoch.head.total)
+        fleet.wait_for(lambda: stored_total() == edition.head.total)
 
 
 def test_a_recovery_admits_that_the_last_record_is_gone(fleet: Fleet) -> None:  # noqa: F811
@@ -89,8 +89,8 @@ def test_a_recovery_admits_that_the_last_record_is_gone(fleet: Fleet) -> None:  
     assert sender.stop() == 0
     assert recover(fleet, "hub", "whole.db")[::2] == (0, [(4,)])
     with fleet.hub.connect() as node:
-        epoch = SentStore(node, "till").epochs()[0]
-        node.delete(key := epoch.key(epoch.records - 1), keyspace="till")
+        edition = SentStore(node, "till").editions()[0]
+        node.delete(key := edition.key(edition.records - 1), keyspace="till")
     code, messages, sales = recover(fleet, "hub", "short.db")
     assert (code, sales) == (8, [(3,)]) and key.decode() in messages and "copy.db on hub" in messages, (
         messages
@@ -112,9 +112,9 @@ def test_restarts_write_their_sales_under_the_same_ids(fleet: Fleet) -> None:  #
         store = SentStore(node, "till")
         for _ in range(3):
             sell(fleet, till, copy, 1)
-            fleet.wait_for(lambda: len(store.epochs()) == 1)
-            fleet.wait_for(lambda: sell(fleet, till, copy, 1) or store.epochs()[0].id.startswith(b"t0-"))
-            ids.append(store.epochs()[0].id)
+            fleet.wait_for(lambda: len(store.editions()) == 1)
+            fleet.wait_for(lambda: sell(fleet, till, copy, 1) or store.editions()[0].id.startswith(b"t0-"))
+            ids.append(store.editions()[0].id)
             assert sender.stop() == 0
             sender.start()
     assert ids == [b"t0-0", b"t0-1", b"t0-0"]
@@ -143,8 +143,8 @@ def test_the_older_version_survives_a_member_that_dies_in_an_upload(fleet: Fleet
         fleet.wait_for(lambda: (head := store.head()) and head.is_whole)
         flag.touch()
         query(till, "INSERT INTO sale (receipt) VALUES (randomblob(12000000))")
-        fleet.wait_for(lambda: len(store.epochs()) == 2)
-        fleet.wait_for(lambda: store.blobs().state(store.epochs()[0].base.ref).bytes_held)
+        fleet.wait_for(lambda: len(store.editions()) == 2)
+        fleet.wait_for(lambda: store.blobs().state(store.editions()[0].base.ref).bytes_held)
     fleet.bridges.pop().kill()
     member.kill()
     saved = fleet.command("hub", "backup", "--identity", fleet.directory / "hub.tar.gz")

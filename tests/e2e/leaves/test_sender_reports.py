@@ -144,5 +144,5 @@ def test_a_collected_copy_is_evidence_of_a_later_version(fleet):  # noqa: F811
         earlier = SentStore(hub, "till/a").head()
         query(shop.till, "INSERT INTO sale VALUES (2)")
         shop.await_report("a.db")
-        found = CopyPositions(hub, "till/a").later_than(earlier, SimpleNamespace(epochs=list))
+        found = CopyPositions(hub, "till/a").later_than(earlier, SimpleNamespace(editions=list))
     assert "the copy a.db on hub has the state of" in found

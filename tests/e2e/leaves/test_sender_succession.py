@@ -12,7 +12,7 @@ from pathlib import Path
 
 import pytest
 
-from peernode.bridges.sql_keep.shared.sent_store import Epoch, SentStore
+from peernode.bridges.sql_keep.shared.sent_store import Edition, SentStore
 
 from ...waiting import wait_until
 from ..harness.daemons import Daemon, Daemons, environment
@@ -66,16 +66,16 @@ class Shops:
         self.senders[node.name].terminate()
         assert self.senders[node.name].wait() == 0, self.log(node)
 
-    def epochs(self) -> list[Epoch]:
+    def editions(self) -> list[Edition]:
         with self.hub.connect() as client:
-            return SentStore(client, "till").epochs()
+            return SentStore(client, "till").editions()
 
     def await_sent(self, node: Daemon, path: Path) -> None:
         """Wait until the current version on the hub is from `node`, and has the size of its file."""
 
         def has_arrived() -> bool:
             assert self.senders[node.name].poll() is None, self.log(node)
-            heads = [(it.head.writer, it.head.pages * it.head.page_bytes) for it in self.epochs()[:1]]
+            heads = [(it.head.writer, it.head.pages * it.head.page_bytes) for it in self.editions()[:1]]
             return heads == [(node.name, path.stat().st_size)]
 
         try:
@@ -118,7 +118,7 @@ def test_a_file_that_was_recovered_on_another_node_takes_over(shops: Shops, tmp_
         sell(path, 1, 5000)
         shops.send(leaf, path)
         shops.await_sent(leaf, path)
-        wait_until(lambda name=name: {it.head.writer for it in shops.epochs()} == {name})
+        wait_until(lambda name=name: {it.head.writer for it in shops.editions()} == {name})
         shops.stop(leaf)
     assert shops.saved_sales() == []
 
@@ -131,5 +131,5 @@ def test_a_recovered_file_that_was_overwritten_does_not_erase_the_sales(shops: S
     path.unlink()
     sell(path, 1)
     shops.send(new, path)
-    wait_until(lambda: {it.head.writer for it in shops.epochs()} == {"new"})
+    wait_until(lambda: {it.head.writer for it in shops.editions()} == {"new"})
     assert shops.saved_sales() == [10]

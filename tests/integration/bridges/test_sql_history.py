@@ -56,8 +56,8 @@ def play(seed):
                 copy.follow(is_killed=fault == "kill")
             if fault == "power":
                 copy.cut_power(rng)
-                epoch_ms = copy.head.at_ms - recorder.EPOCH_S * 1000
-                excused |= {at_ms for at_ms, _ in copy.had if at_ms >= epoch_ms}
+                edition_ms = copy.head.at_ms - recorder.EDITION_S * 1000
+                excused |= {at_ms for at_ms, _ in copy.had if at_ms >= edition_ms}
             if fault == "damage":
                 segment = max(copy.path.iterdir())
                 content = bytearray(segment.read_bytes() or b"\0")
@@ -134,7 +134,7 @@ def copy(tmp_path, monkeypatch):
 
 @pytest.mark.long
 def test_small_commits_share_a_private_file_and_its_syncs(copy):
-    """The size follows the changes, and pages that change repeatedly are synced once in an epoch."""
+    """The size follows the changes, and pages that change repeatedly are synced once in an edition."""
     apply(copy, insert(300))
     syncs = copy.syncs
     for number in range(100):

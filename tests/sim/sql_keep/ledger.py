@@ -1,11 +1,11 @@
 """The invariant `kept`: what has reached an office is never lost without a word.
 
 A state is *included* in itself, and in each state that an application has made from it. Each state that an office has
-held in any whole epoch must be included in one of these:
+held in any whole edition must be included in one of these:
 
 - the cluster's current version,
 - a version that a sender has saved,
-- a state that was in no office's epochs any more when a sender reported a loss,
+- a state that was in no office's editions any more when a sender reported a loss,
 - a state that the operator has destroyed by deleting one of its records.
 
 Neither a copy's history nor the file of a replaced sender counts, because both may be gone.
@@ -34,7 +34,7 @@ class Ledger:
         if (key, row.timestamp) in self._deleted_by_hand:
             self._note_destroyed(node, key)
         elif node in self._changed:
-            self.whole_epochs(node)
+            self.whole_editions(node)
         self._forget_logs(node)
 
     def after_arrival(self, node):
@@ -59,7 +59,7 @@ class Ledger:
 
     def current(self, node):
         """Return the state that `sql recover` would write on an office, or None."""
-        return next((self.states.get(it.head.total) for it in self.whole_epochs(node)), None)
+        return next((self.states.get(it.head.total) for it in self.whole_editions(node)), None)
 
     def check(self, *, is_disputed=False):
         """Check the offices, which are in sync. While a rival is reported, its versions need only be stored."""
@@ -72,20 +72,20 @@ class Ledger:
         self._stores[node] = SentStore(node, KEYSPACE)
 
     def _note_destroyed(self, node, key):
-        for epoch in self.whole_epochs(node):
-            if key in (IMAGE_PREFIX + epoch.id, *map(epoch.key, range(epoch.records))):
-                self._accounted |= self._included(self.states[epoch.head.total])
+        for edition in self.whole_editions(node):
+            if key in (IMAGE_PREFIX + edition.id, *map(edition.key, range(edition.records))):
+                self._accounted |= self._included(self.states[edition.head.total])
 
     def _stored(self):
-        epochs = (epoch for node in self._stores for epoch in self.whole_epochs(node))
-        return self._included(*(self.states.get(it.head.total) for it in epochs))
+        editions = (edition for node in self._stores for edition in self.whole_editions(node))
+        return self._included(*(self.states.get(it.head.total) for it in editions))
 
-    def whole_epochs(self, node):
+    def whole_editions(self, node):
         store = self._stores[node]
-        epochs = [it for it in store.epochs() if store.has_image(it)]
-        self._held.update(self.states[it.head.total] for it in epochs if it.head.total in self.states)
+        editions = [it for it in store.editions() if store.has_image(it)]
+        self._held.update(self.states[it.head.total] for it in editions if it.head.total in self.states)
         self._changed.discard(node)
-        return epochs
+        return editions
 
     def _included(self, *states):
         found = set()

@@ -99,7 +99,7 @@ def lost_machine(simulation):
     images = sum(key.startswith(b"image/") and bool(row.value) for key, row in new.node.rows.items())
     new.run(may_take_over=True)
     assert saved in new.saved_versions(), "newest: the old version was not saved"
-    assert len(new.saved_versions()) <= images, "bounded: an epoch was saved twice"
+    assert len(new.saved_versions()) <= images, "bounded: an edition was saved twice"
     simulation.end(new)
     simulation.shop.write()
     simulation.settle(simulation.shop, new)

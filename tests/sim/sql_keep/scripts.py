@@ -84,7 +84,7 @@ def deletes_overtake(simulation):
 
 @scripted
 def image_overtakes(simulation):
-    """One office gets the images, but not the deletes of the log that an earlier epoch had under the same id."""
+    """One office gets the images, but not the deletes of the log that an earlier edition had under the same id."""
     shop, (hq, lab) = simulation.shop, simulation.offices
     sell(shop, 12, simulation.sync)
     shop.write("UPDATE sale SET item = ? WHERE id = 1", 3000)
@@ -323,7 +323,7 @@ old_disk, lost_machine = scripted(schedules.old_disk), scripted(schedules.lost_m
 
 
 @scripted
-def old_disk_within_an_epoch(simulation):
+def old_disk_within_an_edition(simulation):
     """The disk is only one record behind the cluster."""
     simulation.shop.write()
     simulation.end()

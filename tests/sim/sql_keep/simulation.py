@@ -425,7 +425,7 @@ class Simulation:
         return content
 
     def _check_whole(self):
-        has_whole = any(self.ledger.whole_epochs(it.node) for it in self.offices)
+        has_whole = any(self.ledger.whole_editions(it.node) for it in self.offices)
         if self._had_whole and not (has_whole or self.ledger.is_image_deleted_by_hand):
             members = [] if self.has_leaves or len(self.shops) == 1 else self.shops
             assert any(map(self.version_on, members[1:])), "whole: no version would outlive the sender"
@@ -440,7 +440,7 @@ def exact_stamp(file):
 
 @contextmanager
 def simulated(seed=0):
-    """Yield a simulation in which small files have several chunks, records and epochs. Odd seeds have leaves."""
+    """Yield a simulation in which small files have several chunks, records and editions. Odd seeds have leaves."""
     home = Path(tempfile.mkdtemp())
     with MonkeyPatch.context() as patch:
         patch.setenv("PEERNODE_HOME", str(home))

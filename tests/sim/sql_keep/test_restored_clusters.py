@@ -74,7 +74,7 @@ def second_takeover(takeovers=1):
 
 
 def third_takeover():
-    """The new sender has a lower term than the copies, which no number of epochs would make up for."""
+    """The new sender has a lower term than the copies, which no number of editions would make up for."""
     second_takeover(takeovers=2)
 
 

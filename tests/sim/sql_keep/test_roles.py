@@ -25,7 +25,7 @@ from peernode.bridges.sql_keep.shared.sent_format import (
     position_of,
     record_key,
 )
-from peernode.bridges.sql_keep.shared.sent_store import Epoch, SentStore
+from peernode.bridges.sql_keep.shared.sent_store import Edition, SentStore
 from peernode.bridges.sql_keep.shared.tamper_detection import FileTampered
 
 from ..mutation import Seeded, after_init, caught_by, mutants_of, noop, scripts_of, wrap
@@ -51,9 +51,9 @@ def forge_image(node, pages, checksums=None, count=None, page_bytes=PAGE_BYTES, 
 
 
 def forge_record(node, numbers, content, pages=2):
-    epoch = SentStore(node, KEYSPACE).epochs()[0]
-    record = LogRecord(epoch.fence, numbers, content, Commit(pages, 1, 1, 1))
-    node.put(record_key(epoch.id, epoch.records), pack(record), KEYSPACE)
+    edition = SentStore(node, KEYSPACE).editions()[0]
+    record = LogRecord(edition.fence, numbers, content, Commit(pages, 1, 1, 1))
+    node.put(record_key(edition.id, edition.records), pack(record), KEYSPACE)
 
 
 def first_page(simulation):
@@ -114,7 +114,7 @@ def test_random_faults(seed):
 
 @caught_by(scripts.rows_without_blobs, "whole")
 def deletes_without_a_confirmation(patch):
-    """An epoch is deleted as soon as there is a later one."""
+    """An edition is deleted as soon as there is a later one."""
     patch.setattr(SentStore, "is_held_elsewhere", lambda *_: True)
 
 
@@ -125,9 +125,9 @@ def confirms_the_row_alone(patch):
 
 
 @caught_by(scripts.stalled_link, "bounded")
-def begins_epochs_without_a_confirmation(patch):
+def begins_editions_without_a_confirmation(patch):
     """A new image does not wait for the last one."""
-    wrap(patch, Sender, "_publish", lambda publish, it, _, epochs: publish(it, None, epochs))
+    wrap(patch, Sender, "_publish", lambda publish, it, _, editions: publish(it, None, editions))
 
 
 @caught_by(scripts.offline, "bounded")
@@ -138,14 +138,14 @@ def logs_while_offline(patch):
 
 @caught_by(scripts.long_run, "bounded")
 def never_reuses_keys(patch):
-    """Each epoch has a new id, and leaves its own tombstones."""
+    """Each edition has a new id, and leaves its own tombstones."""
     patch.setattr(Sender, "_free_id", lambda it, *_: it._id_prefix + it._random.randbytes(6).hex().encode())
 
 
 @caught_by(scripts.image_overtakes, "whole|committed")
-def reads_records_of_any_epoch(patch):
-    """A record that an earlier epoch has left under the same key counts."""
-    patch.setattr(Epoch, "parse", lambda _, value: sent_store.unpack_record(value))
+def reads_records_of_any_edition(patch):
+    """A record that an earlier edition has left under the same key counts."""
+    patch.setattr(Edition, "parse", lambda _, value: sent_store.unpack_record(value))
 
 
 @caught_by(RANDOM, "whole|committed|newest")
@@ -175,8 +175,8 @@ def sends_unsynced_commits(patch):
 def judge_by(patch, **fields):
     """Have a sender judge each file as if its mark had these values."""
 
-    def check(original, self, epoch, mark, **options):
-        return original(self, epoch, mark._replace(**fields), **options)
+    def check(original, self, edition, mark, **options):
+        return original(self, edition, mark._replace(**fields), **options)
 
     wrap(patch, Succession, "_check_succession", check)
 
@@ -216,7 +216,7 @@ def ignores_the_inode(patch):
 def replaces_without_saving(patch):
     """The cluster's version is not saved before another file replaces it."""
     patch.setattr(Succession, "_save_replaced", lambda *_, **__: True)
-    patch.setattr(Succession, "_save_epoch", lambda *_: True)
+    patch.setattr(Succession, "_save_edition", lambda *_: True)
 
 
 @caught_by(scripts.missing_file, "kept")
@@ -234,7 +234,9 @@ def values_all_versions_alike(patch):
 @caught_by(scripts.deletes_before_each_start, "quiet")
 def compares_rows_at_each_start(patch):
     """Changes that no sender has watched count as a replacement."""
-    patch.setattr(Succession, "_keep_previous", lambda self, _: self._save_replaced(self._store.epochs()[0]))
+    patch.setattr(
+        Succession, "_keep_previous", lambda self, _: self._save_replaced(self._store.editions()[0])
+    )
 
 
 @caught_by(scripts.updates_without_a_sender, "previous")
@@ -281,7 +283,7 @@ def stores_an_image_at_each_start(patch):
 
 @caught_by(scripts.restarts, "whole|newest|bounded")
 def deletes_an_inherited_log(patch):
-    """The records of an obsolete epoch are deleted although the next one has inherited them."""
+    """The records of an obsolete edition are deleted although the next one has inherited them."""
     patch.setattr(sent_store, "position_of", lambda *row: (it := position_of(*row)) and (it[0], 0))
 
 
@@ -289,12 +291,12 @@ def deletes_an_inherited_log(patch):
 @caught_by(scripts.first_senders_meet, "newest")
 @caught_by(scripts.lost_machine, "newest")
 def ignores_other_senders(patch):
-    """Every epoch counts as the sender's own."""
+    """Every edition counts as the sender's own."""
     patch.setattr(SenderState, "may_replace", lambda *_: True)
 
 
-@caught_by(scripts.old_disk_within_an_epoch, "newest")
-def remembers_only_epochs(patch):
+@caught_by(scripts.old_disk_within_an_edition, "newest")
+def remembers_only_editions(patch):
     """The sender does not compare the length of its log with what it has written."""
     wrap(patch, SenderState, "may_replace", lambda original, it, fence, _: original(it, fence, 0))
 

@@ -78,7 +78,7 @@ def successor_uploads_first(simulation):
 
 @scripted
 def sale_during_the_deletion(simulation):
-    """A sale of the old machine reaches an office just before the deletes of its epoch."""
+    """A sale of the old machine reaches an office just before the deletes of its edition."""
     new = prepare_successor(simulation)
     new.run()
     simulation.shop.write(size=5)
@@ -144,8 +144,8 @@ def deleted_record(simulation):
     shop, hq = simulation.shop, simulation.offices[0]
     sell(shop, 3)
     simulation.end()
-    epoch = SentStore(hq.node, KEYSPACE).epochs()[0]
-    simulation.delete_record(hq, epoch.key(1))
+    edition = SentStore(hq.node, KEYSPACE).editions()[0]
+    simulation.delete_record(hq, edition.key(1))
     new = simulation.add_shop("new")
     simulation.sync()
     assert new.recover()["degraded"], "kept: a part of the sales passes for all"
@@ -273,20 +273,20 @@ def deletes_with_an_old_view(patch):
 
 @caught_by(takeover_before_the_image, "kept")
 def skips_a_version_that_has_not_arrived(patch):
-    """An epoch whose image is missing counts as saved."""
-    wrap(patch, Succession, "_save_epoch", lambda save, it, epoch: save(it, epoch) or True)
+    """An edition whose image is missing counts as saved."""
+    wrap(patch, Succession, "_save_edition", lambda save, it, edition: save(it, edition) or True)
 
 
 @caught_by(sale_during_the_deletion, "kept")
 def ignores_orphans(patch):
-    """Records that have lost their epoch are not reported."""
+    """Records that have lost their edition are not reported."""
     patch.setattr(Succession, "report_orphans", noop)
 
 
 @caught_by(sender_dies_in_an_upload, "whole")
-def recovers_only_the_latest_epoch(patch):
+def recovers_only_the_latest_edition(patch):
     """An unfinished upload hides the version before it."""
-    patch.setattr(SentStore, "head", lambda it, **_: next((epoch.head for epoch in it.epochs()), None))
+    patch.setattr(SentStore, "head", lambda it, **_: next((edition.head for edition in it.editions()), None))
 
 
 @caught_by(deleted_record, "newest")

@@ -117,8 +117,8 @@ def await_image(store: SentStore, listener: ProgressListener) -> str:
     earlier image that is still arriving is awaited even then, because the latest may be lost with its sender.
     """
     bytes_held, progress_s = 0, time.monotonic()
-    while epochs := store.epochs():
-        states = (store.blobs().state(it.base.ref, wait_s=2 * POLL_S) for it in epochs)
+    while editions := store.editions():
+        states = (store.blobs().state(it.base.ref, wait_s=2 * POLL_S) for it in editions)
         if not (awaited := list(takewhile(lambda it: not it.is_complete, states))):
             break
         if (held := sum(it.bytes_held for it in awaited)) != bytes_held:

@@ -1,18 +1,18 @@
 """The role of `sql keep --send-only`: publishes a file without a lease, and only reads it (see passive/).
 
 Rows reach other nodes in any order, superseded ones are skipped, and the sender may vanish at any moment. One rule
-keeps a whole version in the cluster: an *epoch*, which is a full copy of the file (a base image) with its log
+keeps a whole version in the cluster: an *edition*, which is a full copy of the file (a base image) with its log
 (sent_format.py), is deleted only after another node has confirmed a later image. A new image waits for that
-confirmation too, so at most two epochs exist. Until then, only page numbers accumulate.
+confirmation too, so at most two editions exist. Until then, only page numbers accumulate.
 
 A process begins under a random id, because it may have started from an old copy of its disk, or have a clone. Once
-another node holds that epoch and the cluster has no other, any other sender will be refused. The process then moves
-on to a few lasting ids, whose keys are written again and again, so that tombstones do not accumulate. An epoch
+another node holds that edition and the cluster has no other, any other sender will be refused. The process then moves
+on to a few lasting ids, whose keys are written again and again, so that tombstones do not accumulate. An edition
 can inherit the image and the log of its predecessor, so neither a restart nor that move stores any page again.
 
-A new epoch begins when the log reaches the size of its image or `SENT_LOG_RECORDS_MAX`, or after a large transaction.
-A restarted sender stores a new image only if the inherited logs have become too many, or if it was killed during a
-write.
+A new edition begins when the log reaches the size of its image or `SENT_LOG_RECORDS_MAX`, or after a large
+transaction. A restarted sender stores a new image only if the inherited logs have become too many, or if it was
+killed during a write.
 """
 
 from __future__ import annotations
@@ -58,7 +58,7 @@ from ..shared.sent_format import (
     record_key,
     record_pages_max,
 )
-from ..shared.sent_store import Epoch, SentStore
+from ..shared.sent_store import Edition, SentStore
 from ..shared.transfer import with_progress
 from .sent_image import ImageUploader
 from .succession import SendingRefused, Succession
@@ -120,7 +120,7 @@ class Sender:
 
         Successive sender processes share it if none of them has crashed, or if the daemon has kept running.
         """
-        self._verified: Epoch | None = None
+        self._verified: Edition | None = None
         """The last full copy and log of an earlier process that were found complete."""
         self._audit_due_s = -math.inf
         self._confirmed_fence = 0
@@ -169,11 +169,11 @@ class Sender:
         if is_audit_due := now_s >= self._audit_due_s:
             self._log = self._log if self._store.audit() else None
             self._audit_due_s = now_s + AUDIT_INTERVAL_S + AUDIT_REST_RATIO * self._store.audit_rest_s
-        epochs = self._store.epochs()
-        if not self._succession.check(epochs):
+        editions = self._store.editions()
+        if not self._succession.check(editions):
             return f"an application to write to {file.path.name}"
         latest = next(
-            (it for it in epochs[:1] if self._state.owns(it.fence) and self._store.has_image(it)), None
+            (it for it in editions[:1] if self._state.owns(it.fence) and self._store.has_image(it)), None
         )
         is_cut_off = self._store.is_cut_off()
         if is_cut_off:
@@ -186,35 +186,37 @@ class Sender:
             self._succession.may_take_over = False
             self._published, self._matched_s = latest.head, self._step_s
             self._spool.close()
-            if self._confirmed_fence == latest.fence and self._has_seen_all(epochs):
+            if self._confirmed_fence == latest.fence and self._has_seen_all(editions):
                 self.due_s = min(now_s + SETTLED_REST_S, math.inf if is_audit_due else self._audit_due_s)
             elif is_cut_off:
                 self.due_s = now_s + CUT_OFF_REST_S
             return ""
-        if epochs and is_cut_off:
+        if editions and is_cut_off:
             self._spool.close()
             self.due_s = now_s + CUT_OFF_REST_S
             return "a connection to another member"
-        return self._publish(latest, epochs)
+        return self._publish(latest, editions)
 
-    def _has_seen_all(self, epochs: list[Epoch]) -> bool:
+    def _has_seen_all(self, editions: list[Edition]) -> bool:
         """Return whether this sender has written, recovered or saved all versions that the cluster stores."""
-        return all(self._state.has_seen(it.fence, it.records) for it in epochs)
+        return all(self._state.has_seen(it.fence, it.records) for it in editions)
 
-    def _open_log(self, epoch: Epoch | None) -> OpenLog | None:
-        """Return the log that this process is writing, if `epoch` is its stored form and has all its records."""
+    def _open_log(self, edition: Edition | None) -> OpenLog | None:
+        """Return the log that this process is writing, if `edition` is its stored form and has all its records."""
         log = self._log
-        return log if epoch and log and (log.fence, log.records) == (epoch.fence, epoch.records) else None
+        return (
+            log if edition and log and (log.fence, log.records) == (edition.fence, edition.records) else None
+        )
 
-    def _is_whole(self, epoch: Epoch) -> bool:
+    def _is_whole(self, edition: Edition) -> bool:
         """Return whether a stored full copy and its log yield their last version, and the log has no gap."""
-        if self._open_log(epoch) or epoch is self._verified:
+        if self._open_log(edition) or edition is self._verified:
             return True
-        differing = self._succession.versions.differing_pages(self._store, epoch.head, self._file.checksums)
-        self._verified = epoch if differing is not None and not self._store.gap() else None
-        return epoch is self._verified
+        differing = self._succession.versions.differing_pages(self._store, edition.head, self._file.checksums)
+        self._verified = edition if differing is not None and not self._store.gap() else None
+        return edition is self._verified
 
-    def _delete_obsolete(self, latest: Epoch, now_s: float) -> None:
+    def _delete_obsolete(self, latest: Edition, now_s: float) -> None:
         """Delete the older full copies of the file, and their logs, once another node holds the `latest` one.
 
         On a leaf, obsolete writes that a member has refused are discarded too. The versions from before a takeover
@@ -234,7 +236,7 @@ class Sender:
             return lowest <= fence < latest.fence and self._state.has_seen(fence, count)
 
         if self._store.is_held_elsewhere(latest):
-            replaced = {it.head.writer for it in self._store.epochs() if it.fence < self._state.floor}
+            replaced = {it.head.writer for it in self._store.editions() if it.fence < self._state.floor}
             lowest = self._state.floor if replaced and not self._reaches_all_members(replaced) else 0
             self._store.delete(is_obsolete)
             RefusedWrites(self._bridge).give_up(
@@ -244,7 +246,7 @@ class Sender:
             )
             self._confirmed_fence, self._question_due_s, self._question_delay_s = latest.fence, now_s, 0.0
 
-    def _publish(self, latest: Epoch | None, epochs: list[Epoch]) -> str:
+    def _publish(self, latest: Edition | None, editions: list[Edition]) -> str:
         log = self._open_log(latest)
         if latest and log:
             self._adopt_lasting_ids(latest)
@@ -261,17 +263,17 @@ class Sender:
         if latest and cache and self._suits_log(latest):
             inherited = *latest.image.inherited, Segment(latest.id, latest.fence, latest.records)
             image = latest.image._replace(inherited=inherited)
-            log = self._begin_epoch(epochs, image, latest.base, cache)
+            log = self._begin_edition(editions, image, latest.base, cache)
             self._append(log, self._spool.hold(self._file.changed))
         else:
-            self._store_image(epochs)
+            self._store_image(editions)
             release_free_memory()
         return ""
 
     def _take_private_ids(self) -> None:
         self._id_prefix, self._may_adopt_ids = self._random.randbytes(5).hex().encode(), True
 
-    def _adopt_lasting_ids(self, latest: Epoch) -> None:
+    def _adopt_lasting_ids(self, latest: Edition) -> None:
         """Switch from random keys to keys that later processes reuse, so that tombstones do not accumulate.
 
         That is safe once another node holds `latest`, this sender's full copy of the file, and no other full copy
@@ -280,13 +282,13 @@ class Sender:
         """
 
         def is_alone() -> bool:
-            return [it for it in self._store.epochs() if it.fence >= self._state.floor] == [latest]
+            return [it for it in self._store.editions() if it.fence >= self._state.floor] == [latest]
 
         is_due = self._may_adopt_ids and self._confirmed_fence == latest.fence
         if is_due and is_alone() and (prefix := self._lasting_prefix(latest)) and is_alone():
             self._id_prefix, self._may_adopt_ids = prefix, False
 
-    def _lasting_prefix(self, latest: Epoch) -> bytes | None:
+    def _lasting_prefix(self, latest: Edition) -> bytes | None:
         """Return a reusable key prefix under which no member holds unknown rows, or None if that cannot be told yet.
 
         Normally the prefix depends only on the last takeover. But if this disk was restored from an old copy, an
@@ -319,7 +321,7 @@ class Sender:
             it.get("compared", True) if it["state"] == "alive" else it["name"] in may_be_away for it in peers
         )
 
-    def _free_id(self, epochs: list[Epoch], image: ImageRecord) -> bytes:
+    def _free_id(self, editions: list[Edition], image: ImageRecord) -> bytes:
         """Return the first id for the keys of a new full copy and its log that overwrites no needed row.
 
         An id that an earlier part of the same log has used is free, because the record indexes in the keys keep
@@ -327,18 +329,18 @@ class Sender:
         this machine.
         """
         earlier = {it.fence for it in image.inherited[:-2]}
-        taken = {it.id for it in epochs}
-        taken |= {it.id for epoch in epochs for it in epoch.image.inherited if it.fence not in earlier}
+        taken = {it.id for it in editions}
+        taken |= {it.id for edition in editions for it in edition.image.inherited if it.fence not in earlier}
         return next(it for number in count() if (it := b"%b%x" % (self._id_prefix, number)) not in taken)
 
-    def _prepare_to_inherit(self, epoch: Epoch) -> PageCache | None:
+    def _prepare_to_inherit(self, edition: Edition) -> PageCache | None:
         """Prepare to continue an earlier process's log, if that is safe, and return its cache of recent pages.
 
-        This finds the pages that have changed since `epoch`. The log cannot be continued if a record or a full copy
+        This finds the pages that have changed since `edition`. The log cannot be continued if a record or a full copy
         that was written later is missing on this node, because a receiver may have applied it.
         """
-        file, head = self._file, epoch.head
-        is_last = max(self._state.sent.items()) == (epoch.fence, head.end)
+        file, head = self._file, edition.head
+        is_last = max(self._state.sent.items()) == (edition.fence, head.end)
         if not is_last or (head.page_bytes, head.writer) != (file.page_bytes, self._bridge.name):
             return None
         differing = self._succession.versions.differing_pages(self._store, head, file.checksums)
@@ -348,20 +350,21 @@ class Sender:
         file.changed = PageSet(chain([1], differing))
         file.changed.update(range(head.pages + 1, len(file.checksums) + 1))
         file.changed.truncate(len(file.checksums))
-        return self._store.cache_after(epoch)
+        return self._store.cache_after(edition)
 
-    def _suits_log(self, epoch: Epoch) -> bool:
+    def _suits_log(self, edition: Edition) -> bool:
         file = self._file
         changed_bytes = len(file.changed) * file.page_bytes
         if (
-            file.page_bytes != epoch.head.page_bytes
-            or epoch.log_bytes + changed_bytes > log_budget(epoch.head)
-            or epoch.records + len(file.changed) // record_pages_max(file.page_bytes) >= SENT_LOG_RECORDS_MAX
-            or len(file.checksums) > pages_max(epoch.head)
+            file.page_bytes != edition.head.page_bytes
+            or edition.log_bytes + changed_bytes > log_budget(edition.head)
+            or edition.records + len(file.changed) // record_pages_max(file.page_bytes)
+            >= SENT_LOG_RECORDS_MAX
+            or len(file.checksums) > pages_max(edition.head)
         ):
             return False
         return changed_bytes < BASE_IMAGE_CHANGE_BYTES_MIN or (
-            unshared_bytes(epoch.base, file.checksums, file.page_bytes) > IMAGE_COST_RATIO * changed_bytes
+            unshared_bytes(edition.base, file.checksums, file.page_bytes) > IMAGE_COST_RATIO * changed_bytes
         )
 
     def _append(self, log: OpenLog, read: PageReader) -> None:
@@ -385,17 +388,17 @@ class Sender:
                 break
         self._note_published(commit)
 
-    def _store_image(self, epochs: list[Epoch]) -> None:
+    def _store_image(self, editions: list[Edition]) -> None:
         file, commit = self._file, self._commit()
         if commit.pages * file.page_bytes > SENT_FILE_BYTES_MAX:
             text = f"not sending, because {file.path.name} is larger than {size_text(SENT_FILE_BYTES_MAX)}"
             raise SendingRefused(text, hint="shrink or split the database")
-        old = epochs[0].base if epochs else None
+        old = editions[0].base if editions else None
         with self._uploader.uploaded(self._store.blobs(), old) as base:
             if not self._succession.previous.rebase(file.checksums):
                 self._bridge.log(f"the previous version of {file.path.name} cannot be kept any longer")
             image = ImageRecord(0, self._bridge.name, file.page_bytes, file.mode, commit, base.totals)
-            self._begin_epoch(epochs, image, base, PageCache(file.page_bytes))
+            self._begin_edition(editions, image, base, PageCache(file.page_bytes))
         self._note_published(commit)
 
     def _note_published(self, commit: Commit) -> None:
@@ -403,26 +406,26 @@ class Sender:
         self._spool.close()
         self._published, self._matched_s = commit, self._step_s
 
-    def _begin_epoch(
-        self, epochs: list[Epoch], image: ImageRecord, base: BaseImage, cache: PageCache
+    def _begin_edition(
+        self, editions: list[Edition], image: ImageRecord, base: BaseImage, cache: PageCache
     ) -> OpenLog:
         """Store the record of a full copy (base image) under a new fencing token, and open the log that follows it.
 
-        The token may outrank rows of another sender that have arrived since `epochs` were checked. The step then ends
-        with a retryable PeernodeError, so that the next one examines them.
+        The token may outrank rows of another sender that have arrived since `editions` were checked. The step then
+        ends with a retryable PeernodeError, so that the next one examines them.
         """
-        current = self._store.epochs()
+        current = self._store.editions()
         if any(not self._state.may_replace(it.fence, it.records) for it in current[:1]):
             raise PeernodeError("changes of another sender have just arrived", retryable=True)
         if self._state.sent and max(self._state.sent) not in {it.fence for it in current}:
             self._take_private_ids()  # this node may have lost rows, so it cannot tell which ids are free
-        stored = {fence for it in epochs for fence in it.fences}
-        fence = self._state.add_epoch(self._random.getrandbits(RANDOM_BITS), stored)
+        stored = {fence for it in editions for fence in it.fences}
+        fence = self._state.add_edition(self._random.getrandbits(RANDOM_BITS), stored)
         self._state.sent[fence] = records = image.inherited[-1].end if image.inherited else 0
         self._succession.save_state()
-        epoch_id, self._log = self._free_id(epochs, image), None
-        self._store.put(IMAGE_PREFIX + epoch_id, base.ref.packed + pack(image._replace(fence=fence)))
-        self._log = OpenLog(epoch_id, fence, cache, records)
+        edition_id, self._log = self._free_id(editions, image), None
+        self._store.put(IMAGE_PREFIX + edition_id, base.ref.packed + pack(image._replace(fence=fence)))
+        self._log = OpenLog(edition_id, fence, cache, records)
         self._succession.is_admitted, self._succession.may_take_over = True, False
         return self._log
 

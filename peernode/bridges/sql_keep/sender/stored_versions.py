@@ -16,19 +16,19 @@ from ..shared.page_collections import PageSet
 from ..shared.page_fetcher import PageFetcher
 from ..shared.page_patch import PagePatch
 from ..shared.sent_format import unpack_record, with_commit
-from ..shared.sent_store import Epoch, SentStore
+from ..shared.sent_store import Edition, SentStore
 from ..shared.transfer import ProgressListener
 
 
-class EpochStore(SentStore):
+class EditionStore(SentStore):
     """A view of a sender's keyspace with only one full copy and its log, to read a version that is not current."""
 
-    def __init__(self, node: Client, keyspace: str, epoch: Epoch) -> None:
+    def __init__(self, node: Client, keyspace: str, edition: Edition) -> None:
         super().__init__(node, keyspace)
-        self._epochs = [epoch]
+        self._editions = [edition]
 
-    def epochs(self) -> list[Epoch]:
-        return self._epochs
+    def editions(self) -> list[Edition]:
+        return self._editions
 
 
 class StoredVersions:
@@ -51,27 +51,27 @@ class StoredVersions:
     ) -> Iterator[tuple[FileHead, PagePatch] | None]:
         """Yield a stored version with one of these checksums, and its pages that differ from `local`, or None."""
         store = SentStore(self._node, self._keyspace)
-        for epoch in filter(store.has_image, store.epochs()):
-            records = map(unpack_record, store.values(epoch, 0, epoch.records))
-            commits = chain([epoch.image.commit], (record and record.commit for record in records))
-            heads = (with_commit(epoch.head, commit, end) for end, commit in enumerate(commits) if commit)
+        for edition in filter(store.has_image, store.editions()):
+            records = map(unpack_record, store.values(edition, 0, edition.records))
+            commits = chain([edition.image.commit], (record and record.commit for record in records))
+            heads = (with_commit(edition.head, commit, end) for end, commit in enumerate(commits) if commit)
             head = next((head for head in heads if head.total in totals), None)
             with SparingPatch(local, self._prefix) as patch:
-                if head and self._fetch(EpochStore(self._node, self._keyspace, epoch), head, patch):
+                if head and self._fetch(EditionStore(self._node, self._keyspace, edition), head, patch):
                     yield head, patch
                     return
         yield None
 
     @contextmanager
-    def written(self, epoch: Epoch) -> Iterator[Path | None]:
-        """Yield a temporary database with the last version in `epoch`, which the caller may rename.
+    def written(self, edition: Edition) -> Iterator[Path | None]:
+        """Yield a temporary database with the last version in `edition`, which the caller may rename.
 
         Yields None if this node cannot supply that version, or has no room.
         """
-        path, head = Path(f"{self._prefix}-saved"), epoch.head
+        path, head = Path(f"{self._prefix}-saved"), edition.head
         with unless_full(), SparingPatch(PageChecksums(), self._prefix) as patch:
             check_room(path.parent, head.pages * head.page_bytes, "saving a version")
-            if self._fetch(EpochStore(self._node, self._keyspace, epoch), head, patch):
+            if self._fetch(EditionStore(self._node, self._keyspace, edition), head, patch):
                 patch.check_space(max(0, head.pages - head.base_pages) * head.page_bytes)
                 patch.install(path, ordinary_header(patch.read(1), head), head.pages, lambda _: None)
         try:

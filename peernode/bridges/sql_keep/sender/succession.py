@@ -26,7 +26,7 @@ from ..passive.spool import Spool
 from ..shared.page_checksums import AUTO_VACUUM_OFFSET, FileHead, header_word
 from ..shared.sender_state import SenderFiles, SenderState, Worth
 from ..shared.sent_format import FENCE_CEILING, FENCE_LIMIT, IMAGE_PREFIX, TERM_SHIFT
-from ..shared.sent_store import Epoch, SentStore
+from ..shared.sent_store import Edition, SentStore
 from .file_comparison import describe_lost_rows, has_all_rows
 from .previous_version import PreviousVersion
 from .stored_versions import StoredVersions, unless_full
@@ -74,18 +74,18 @@ class Succession:
     def save_state(self) -> None:
         self._files.save(self.state)
 
-    def check(self, epochs: list[Epoch]) -> bool:
+    def check(self, editions: list[Edition]) -> bool:
         """Check that the file's current snapshot may be sent, and raise `SendingRefused` if it may not.
 
         Returns False if there is nothing to send, because both the file and the keyspace are empty.
         """
-        self._check_rivals(epochs)
-        if not self._admit(epochs):
+        self._check_rivals(editions)
+        if not self._admit(editions):
             return False
         if self.state.floor >= FENCE_LIMIT:
-            self._reclaim_fences(epochs)
+            self._reclaim_fences(editions)
         self._unsaved = ""
-        unseen = self._unseen(epochs)
+        unseen = self._unseen(editions)
         if lacking := next((it for it in unseen if not self._store.has_image(it)), None):
             key = quote((IMAGE_PREFIX + lacking.id).decode(errors="replace"))
             self._unsaved = (
@@ -93,7 +93,7 @@ class Succession:
                 f"if that is lost, run: peernode del {key} -k {self._bridge.keyspace}"
             )
         if any(map(self._store.has_image, unseen)) and self.has_current_view():
-            self._save_unseen(self._store.epochs())
+            self._save_unseen(self._store.editions())
         return True
 
     def prepare_deletion(self) -> bool:
@@ -103,14 +103,14 @@ class Succession:
         Otherwise `SenderState.has_seen` tells which ones may be deleted. Once this has succeeded, deleting this
         sender's own versions does not require the node to be in sync again.
         """
-        if not self._was_current or any(not self.state.owns(it.fence) for it in self._store.epochs()):
+        if not self._was_current or any(not self.state.owns(it.fence) for it in self._store.editions()):
             if not self.has_current_view():
                 return False
-            self._save_unseen(self._store.epochs())
+            self._save_unseen(self._store.editions())
         self._was_current = True
         return True
 
-    def report_orphans(self, latest: Epoch) -> None:
+    def report_orphans(self, latest: Edition) -> None:
         """Report and delete another sender's log records that precede the log `latest`, and whose base image is gone.
 
         Such records are useless without that full copy of the database. The other sender wrote them while this one,
@@ -142,41 +142,44 @@ class Succession:
         is_compared = not peers or any(it.get("compared", True) for it in peers)
         return is_compared and not any(it["behind"] for it in peers)
 
-    def _unseen(self, epochs: list[Epoch]) -> list[Epoch]:
+    def _unseen(self, editions: list[Edition]) -> list[Edition]:
         state = self.state
-        return [it for it in epochs if it.fence < state.floor and not state.has_seen(it.fence, it.records)]
+        return [it for it in editions if it.fence < state.floor and not state.has_seen(it.fence, it.records)]
 
-    def _save_unseen(self, epochs: list[Epoch]) -> None:
+    def _save_unseen(self, editions: list[Edition]) -> None:
         """Save, as files, the last version in each log of an earlier sender, unless the local file descends from it.
 
         A version that cannot be saved is not recorded in `SenderState.seen`, so its keys are not deleted.
         """
         state = self.state
-        for epoch in self._unseen(epochs):
-            if state.has_seen(epoch.fence, epoch.records):  # a later epoch has inherited it
+        for edition in self._unseen(editions):
+            if state.has_seen(edition.fence, edition.records):  # a later edition has inherited it
                 continue
-            if epoch.head.total == self._file.checksums.total or self._save_epoch(epoch):
-                for _, fence, records in (*epoch.image.inherited, (epoch.id, epoch.fence, epoch.records)):
+            if edition.head.total == self._file.checksums.total or self._save_edition(edition):
+                for _, fence, records in (
+                    *edition.image.inherited,
+                    (edition.id, edition.fence, edition.records),
+                ):
                     state.seen[fence] = max(records, state.seen.get(fence, 0))
                 self.save_state()
 
-    def _save_epoch(self, epoch: Epoch) -> bool:
-        """Save the last database version in the log `epoch` as a file, and return whether that succeeded.
+    def _save_edition(self, edition: Edition) -> bool:
+        """Save the last database version in the log `edition` as a file, and return whether that succeeded.
 
         The file replaces any that this process has saved from the same log before.
         """
-        head, name, earlier = epoch.head, self._file.path.name, self._saved.get(epoch.fence)
-        if not self._store.has_image(epoch):
+        head, name, earlier = edition.head, self._file.path.name, self._saved.get(edition.fence)
+        if not self._store.has_image(edition):
             return False
         if head.total == self.state.saved_total:
             return True
         # A version that this sender has merely forgotten shows no loss.
-        worth = Worth.REPLACED if self._may_be_from_backup(self.state, epoch) else Worth.REPORTED
+        worth = Worth.REPLACED if self._may_be_from_backup(self.state, edition) else Worth.REPORTED
         if earlier or self._files.has_place(self.state, worth):
-            with self.versions.written(epoch) as version:
+            with self.versions.written(edition) as version:
                 if version is not None:
                     saved = version.replace(earlier) if earlier else self._add_saved(version, worth)
-                    self._saved[epoch.fence] = saved
+                    self._saved[edition.fence] = saved
                     if worth is Worth.REPORTED:
                         self._report(
                             f"{name} may lack changes from {head.writer}, whose version is saved in {saved}"
@@ -188,7 +191,7 @@ class Succession:
         )
         return False
 
-    def _reclaim_fences(self, epochs: list[Epoch]) -> None:
+    def _reclaim_fences(self, editions: list[Edition]) -> None:
         """Save and delete the versions whose fencing tokens are too high to be exceeded, and take over.
 
         Only forged data can contain such tokens. The version is deleted even if it cannot be saved, because it would
@@ -197,8 +200,8 @@ class Succession:
         """
         state = self.state
         if self.has_current_view():
-            epochs = self._store.epochs()
-            if blocking := [it for it in epochs if max(it.fences) >= FENCE_CEILING]:
+            editions = self._store.editions()
+            if blocking := [it for it in editions if max(it.fences) >= FENCE_CEILING]:
                 self._save_unseen(blocking)
                 if self._unseen(blocking):
                     self._report("a forged version could not be saved before it was deleted")
@@ -207,101 +210,105 @@ class Succession:
             else:
                 state.seen |= {it: records for it, records in state.sent.items() if it < FENCE_CEILING}
                 state.sent = {}
-                state.begin_term(highest_fence(epochs))
+                state.begin_term(highest_fence(editions))
                 self.save_state()
         raise PeernodeError("removing the versions of a sender that has used up all terms", retryable=True)
 
-    def _check_rivals(self, epochs: list[Epoch]) -> None:
+    def _check_rivals(self, editions: list[Edition]) -> None:
         """Handle the versions that another sender has written: take over, raise `SendingRefused` or report a problem.
 
         Of two senders, only the one with the highest fencing token continues.
         """
         state = self.state
-        if epochs and not (state.sent or state.floor):
-            self._adopt_state_of_old_cluster(epochs[0])
-        rivals = [it for it in epochs if not state.may_replace(it.fence, it.records)]
+        if editions and not (state.sent or state.floor):
+            self._adopt_state_of_old_cluster(editions[0])
+        rivals = [it for it in editions if not state.may_replace(it.fence, it.records)]
         self._rival = ""
         may_send = self.is_admitted or (
-            rivals[:1] == epochs[:1] and self._file.has_data and not state.is_refused
+            rivals[:1] == editions[:1] and self._file.has_data and not state.is_refused
         )
         if rivals and may_send and all(self._may_be_from_backup(state, it) for it in rivals):
-            self._take_over(epochs)
-        elif rivals and self._file.has_data and (self.may_take_over or self._continues_own(epochs[0])):
+            self._take_over(editions)
+        elif rivals and self._file.has_data and (self.may_take_over or self._continues_own(editions[0])):
             if not self.may_take_over:
-                state.saved_total = epochs[0].head.total
-            self._take_over(epochs)
+                state.saved_total = editions[0].head.total
+            self._take_over(editions)
         elif rivals:
             text = (
                 f"the keyspace {self._bridge.keyspace!r} has changes from {rivals[0].head.writer} that "
                 f"{self._file.path.name} may lack: there is a second sender, this disk is an old copy, "
                 f"or {self._files.directory} was lost"
             )
-            if rivals[0] is epochs[0]:
+            if rivals[0] is editions[0]:
                 raise self._refusal(text)
             self._rival = f"{text}; stop the wrong sender, and restart the right one with --take-over"
 
-    def _may_be_from_backup(self, state: SenderState, epoch: Epoch) -> bool:
-        """Return whether the log `epoch` seems to be an old one of this sender, restored from a cluster backup."""
-        return epoch.head.writer == self._bridge.name and state.has_forgotten(epoch.fence)
+    def _may_be_from_backup(self, state: SenderState, edition: Edition) -> bool:
+        """Return whether the log `edition` seems to be an old one of this sender, restored from a cluster backup."""
+        return edition.head.writer == self._bridge.name and state.has_forgotten(edition.fence)
 
-    def _adopt_state_of_old_cluster(self, epoch: Epoch) -> None:
+    def _adopt_state_of_old_cluster(self, edition: Edition) -> None:
         """Reuse the state that this sender saved for a previous cluster, if the current one is a restore of it.
 
-        That is assumed if this sender seems to have written the stored log `epoch`.
+        That is assumed if this sender seems to have written the stored log `edition`.
         """
         old = self._files.load()
-        if old and (epoch.records <= old.sent.get(epoch.fence, -1) or self._may_be_from_backup(old, epoch)):
+        if old and (
+            edition.records <= old.sent.get(edition.fence, -1) or self._may_be_from_backup(old, edition)
+        ):
             vars(self.state).update(vars(old), of=self.state.of)
             self.save_state()
 
-    def _continues_own(self, epoch: Epoch) -> bool:
-        """Return whether this sender wrote the log `epoch` before losing its state, and the file lacks no row.
+    def _continues_own(self, edition: Edition) -> bool:
+        """Return whether this sender wrote the log `edition` before losing its state, and the file lacks no row.
 
         The file is compared with the last version in that log. Its rows may have been updated since.
         """
-        file, head = self._file, epoch.head
+        file, head = self._file, edition.head
         if not self._may_have_lost_state or self.is_admitted or head.writer != self._bridge.name:
             return False
-        if self.state.sent and epoch.fence >> TERM_SHIFT > self.state.term:  # another file has taken over
+        if self.state.sent and edition.fence >> TERM_SHIFT > self.state.term:  # another file has taken over
             return False
-        if not (self.has_current_view() and self._store.has_image(epoch)):
+        if not (self.has_current_view() and self._store.has_image(edition)):
             return False
         is_continued = file.checksums.total == head.total
-        if not (self.state.sent or file.checksums.total in epoch.totals) and (copy := self._held_database()):
-            with self.versions.written(epoch) as version:
+        if not (self.state.sent or file.checksums.total in edition.totals) and (
+            copy := self._held_database()
+        ):
+            with self.versions.written(edition) as version:
                 is_continued = version is not None and has_all_rows(copy, version)
         self._may_have_lost_state = False
         return is_continued
 
-    def _take_over(self, epochs: list[Epoch]) -> None:
-        self.state.begin_term(max(self.state.floor, highest_fence(epochs), *self.state.sent))
+    def _take_over(self, editions: list[Edition]) -> None:
+        self.state.begin_term(max(self.state.floor, highest_fence(editions), *self.state.sent))
         self.state.is_refused = False
         self.save_state()
-        self._bridge.log(f"taking over the keyspace {self._bridge.keyspace!r} from {epochs[0].head.writer}")
+        self._bridge.log(f"taking over the keyspace {self._bridge.keyspace!r} from {editions[0].head.writer}")
 
-    def _admit(self, epochs: list[Epoch]) -> bool:
+    def _admit(self, editions: list[Edition]) -> bool:
         """Judge the file's snapshot, and return False if there is nothing to send. Raises `SendingRefused`."""
         file, state, mark = self._file, self.state, self._file.mark
         is_watched, self.is_admitted = self.is_admitted and not file.is_suspect, False
         if mark is None or not file.has_data:
-            if epochs and file.checksums.total != epochs[0].head.total:
+            if editions and file.checksums.total != editions[0].head.total:
                 raise self._refusal(f"{file.path.name} is missing or empty")
             return False
         is_judged = not is_watched
-        if epochs and mark.total != epochs[0].head.total:
-            is_judged |= self._check_succession(epochs[0], mark, is_watched=is_watched)
+        if editions and mark.total != editions[0].head.total:
+            is_judged |= self._check_succession(editions[0], mark, is_watched=is_watched)
         if is_judged and (state.is_refused or (state.sent and state.mark != mark)):
             file.sync()
             state.is_refused, state.mark = False, mark
             self.save_state()
-        self.is_admitted, self._may_have_lost_state = bool(epochs), not epochs
+        self.is_admitted, self._may_have_lost_state = bool(editions), not editions
         file.is_suspect = file.was_truncated = False
         return True
 
-    def _check_succession(self, epoch: Epoch, mark: FileMark, *, is_watched: bool) -> bool:
+    def _check_succession(self, edition: Edition, mark: FileMark, *, is_watched: bool) -> bool:
         """Refuse the file with this `mark`, or keep the cluster's version. Return whether the file was replaced."""
-        file, state, head = self._file, self.state, epoch.head
-        is_foreign = epoch.records > state.sent.get(epoch.fence, -1)
+        file, state, head = self._file, self.state, edition.head
+        is_foreign = edition.records > state.sent.get(edition.fence, -1)
         if is_foreign and (is_watched or state.saved_total != head.total or state.saved_names):
             return False  # `_save_unseen` looks after a version from which the file was not recovered
         # A recovered file has no mark, and one of version 0.6 has no schema cookie or size.
@@ -318,12 +325,12 @@ class Succession:
         # Without auto-vacuum, only VACUUM and a restore shrink a file, and both raise the cookie.
         may_shrink = mark.schema > last.schema or header_word(file.first_page, AUTO_VACUUM_OFFSET)
         is_replaced = has_gone_back or not is_same_file or (mark.pages < last.pages and not may_shrink)
-        if is_replaced and not self._save_replaced(epoch):
-            self._disown(epoch.fence)
+        if is_replaced and not self._save_replaced(edition):
+            self._disown(edition.fence)
         elif not (is_replaced or is_watched) and mark.total != last.total:
             self._keep_previous(head)
             if is_foreign:  # nothing shows whether this is still the file that was recovered
-                self._save_replaced(epoch, is_certain=False)
+                self._save_replaced(edition, is_certain=False)
         return is_replaced
 
     def _keep_previous(self, head: FileHead) -> None:
@@ -334,16 +341,16 @@ class Succession:
             outcome = f"for the version before them, run: peernode sql recover {quote(str(path))} --previous --to NEW"
         self._bridge.log(f"{path.name} has changes that no sender has watched; {outcome}")
 
-    def _save_replaced(self, epoch: Epoch, *, is_certain: bool = True) -> bool:
-        """Save the last version in `epoch`, because the file was replaced, and report a loss of most rows.
+    def _save_replaced(self, edition: Edition, *, is_certain: bool = True) -> bool:
+        """Save the last version in `edition`, because the file was replaced, and report a loss of most rows.
 
         Unless the replacement `is_certain`, nothing is reported, and a version whose rows the file has is not saved.
         Returns False if the version cannot be examined or saved now.
         """
-        state, head, name = self.state, epoch.head, self._file.path.name
+        state, head, name = self.state, edition.head, self._file.path.name
         if (copy := self._held_database()) is None:
             return False
-        with self.versions.written(epoch) as version:
+        with self.versions.written(edition) as version:
             if version is None:
                 self._spool.close()
                 return False
@@ -395,9 +402,9 @@ class Succession:
         return SendingRefused(f"not sending, because {text}", hint=hint)
 
 
-def highest_fence(epochs: list[Epoch]) -> int:
+def highest_fence(editions: list[Edition]) -> int:
     """Return the highest stored fencing token, which a new sender must exceed so that its versions are preferred."""
-    return max((max(it.fences) for it in epochs), default=0)
+    return max((max(it.fences) for it in editions), default=0)
 
 
 def _is_answered(caught_up: CaughtUp) -> bool:

@@ -75,10 +75,10 @@ def locate(node: Client, copy: Report, last: SenderReport | None) -> None:
         store = open_page_store(node, copy["keyspace"])
         copy["has_sender"] = store.has_sender
         if isinstance(store, SentStore) and last and last.version.total != copy["total"]:
-            for epoch in store.epochs()[:1]:
-                passed = takewhile(lambda total: total != last.version.total, reversed(epoch.totals))
+            for edition in store.editions()[:1]:
+                passed = takewhile(lambda total: total != last.version.total, reversed(edition.totals))
                 if copy["total"] in passed:
-                    copy["position"] = epoch.head.fence, epoch.head.end
+                    copy["position"] = edition.head.fence, edition.head.end
 
 
 def report_fields(copy: Report, status: Report, group: list[Report], last: SenderReport | None) -> Report:

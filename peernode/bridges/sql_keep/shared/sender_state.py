@@ -112,7 +112,7 @@ class SenderState:
     def owns(self, fence: int) -> bool:
         return fence in self.sent and fence >= self.floor
 
-    def add_epoch(self, random_bits: int, stored: set[int]) -> int:
+    def add_edition(self, random_bits: int, stored: set[int]) -> int:
         """Return the fencing token for a new full copy of the file and the log that follows it.
 
         Of the earlier tokens, this sender remembers only the latest `WRITER_TERMS_KEPT`, and those in `stored`, which

@@ -1,11 +1,11 @@
 """The records in which `sql keep --send-only` stores a file, and their validation. This module does no I/O.
 
-An *epoch* is a base image (a full copy) and a log of the transactions that followed it. Epochs are ordered by their
-*fence*, a fencing token that the sender chooses. `image/ID` names the blob, and `log/ID/N` has changed pages. A
+An *edition* is a base image (a full copy) and a log of the transactions that followed it. Editions are ordered by
+their *fence*, a fencing token that the sender chooses. `image/ID` names the blob, and `log/ID/N` has changed pages. A
 record is written once, and the last one of a transaction describes the resulting version. An image and any unbroken
 beginning of its log are therefore a committed version, in whatever order the rows arrive.
 
-After a restart, an epoch names the image of its predecessor again, and inherits that log as its first *segments*.
+After a restart, an edition names the image of its predecessor again, and inherits that log as its first *segments*.
 
 A sender may lie, so the size of its image bounds everything that its records make a reader allocate or write.
 """
@@ -147,10 +147,10 @@ def _unpack_image_record(payload: bytes) -> ImageRecord | None:
 
 
 def _segment_of(fields: list[object]) -> Segment:
-    epoch_id, fence, end = fields
-    if not isinstance(epoch_id, bytes) or len(epoch_id) > WRITER_CHARS_MAX:
+    edition_id, fence, end = fields
+    if not isinstance(edition_id, bytes) or len(edition_id) > WRITER_CHARS_MAX:
         raise ValueError("the id of a segment is invalid")
-    return Segment(epoch_id, _integer(fence, 1, FENCE_LIMIT), _integer(end, 0, WORD_LIMIT))
+    return Segment(edition_id, _integer(fence, 1, FENCE_LIMIT), _integer(end, 0, WORD_LIMIT))
 
 
 def _commit_of(fields: list[object]) -> Commit:
@@ -200,8 +200,8 @@ def with_commit(head: FileHead, commit: Commit, end: int) -> FileHead:
     return head._replace(end=end, **commit._asdict())
 
 
-def record_key(epoch_id: bytes, index: int) -> bytes:
-    return b"%b%b/%d" % (RECORD_PREFIX, epoch_id, index)
+def record_key(edition_id: bytes, index: int) -> bytes:
+    return b"%b%b/%d" % (RECORD_PREFIX, edition_id, index)
 
 
 def position_of(key: bytes, value: bytes) -> tuple[int, int] | None:

@@ -1,7 +1,7 @@
 """Stores and reads the versions of a file of `sql keep --send-only`, in a keyspace without voters.
 
-An *epoch* is a full copy of the file (a base image) with the log of later changes. The current version is in the
-epoch with the highest fencing token whose image this node holds. `SentStore` offers it through the interface of
+An *edition* is a full copy of the file (a base image) with the log of later changes. The current version is in the
+edition with the highest fencing token whose image this node holds. `SentStore` offers it through the interface of
 `PageStore`, so that receivers fetch it exactly as with failover.
 
 A log record stores pages as differences from their earlier content. A receiver has that content in its own file, so
@@ -20,7 +20,7 @@ from itertools import islice
 from typing import Any
 
 from ....client import Client, Item, NotAllowed, PeernodeError
-from ....limits import PAGES_COMMIT_KEYS_MAX, SENT_EPOCHS_READ_MAX, SENT_LOG_RECORDS_MAX, SENT_SEGMENTS_MAX
+from ....limits import PAGES_COMMIT_KEYS_MAX, SENT_EDITIONS_READ_MAX, SENT_LOG_RECORDS_MAX, SENT_SEGMENTS_MAX
 from ...replica_freshness import is_behind
 from .base_image import BaseImage
 from .page_checksums import FileHead, PageReader
@@ -64,7 +64,7 @@ PROBED_OFFSETS = (*range(16), *(16 << it for it in range(12)))
 CUT_BYTES_MAX = 64 << 10
 """The most bytes of cached pages that a copy keeps in memory after its file has shrunk, in case it grows again."""
 CHANGED_NUMBERS_MAX = 1 << 14
-"""When an `Epoch` lists this many changed pages, it trims the list to those that a `PageCache` would hold."""
+"""When an `Edition` lists this many changed pages, it trims the list to those that a `PageCache` would hold."""
 
 
 def open_page_store(node: Client, keyspace: str) -> PageStore:
@@ -73,16 +73,16 @@ def open_page_store(node: Client, keyspace: str) -> PageStore:
     return PageStore(node, keyspace) if has_voters else SentStore(node, keyspace)
 
 
-class Epoch:
+class Edition:
     """A full copy of a sender's database (a base image), and as much of its log as this node holds without a gap.
 
     `head` is the last version in it.
     """
 
     def __init__(
-        self, epoch_id: bytes, value: bytes, image: ImageRecord, head: FileHead, base: BaseImage
+        self, edition_id: bytes, value: bytes, image: ImageRecord, head: FileHead, base: BaseImage
     ) -> None:
-        self.id, self.value, self.image, self.head, self.base = epoch_id, value, image, head, base
+        self.id, self.value, self.image, self.head, self.base = edition_id, value, image, head, base
         self.fence, self.records, self.log_bytes = image.fence, 0, 0
         self.fences = {image.fence, *(it.fence for it in image.inherited)}
         """The fencing tokens under which the parts of this log were written."""
@@ -157,8 +157,8 @@ class SentStore(PageStore):
 
     def __init__(self, node: Client, keyspace: str) -> None:
         super().__init__(node, keyspace)
-        self._epochs: list[Epoch] = []
-        self._decoded: tuple[Epoch, int, PageCache] | None = None
+        self._editions: list[Edition] = []
+        self._decoded: tuple[Edition, int, PageCache] | None = None
         """Where `read_log` has stopped, so that it can continue from there."""
         self.bookmark: Bookmark | None = None
         """The position in the sender's log up to which the local copy has applied it."""
@@ -176,34 +176,34 @@ class SentStore(PageStore):
 
     def note_applied(self, head: FileHead) -> None:
         """Move the copy's resume point in the log to `head`, which it has reached, unless later records are known."""
-        if (epoch := self.epoch_of(head)) and epoch.records == head.end:
-            self.bookmark = epoch.bookmark()
+        if (edition := self.edition_of(head)) and edition.records == head.end:
+            self.bookmark = edition.bookmark()
 
-    def epochs(self) -> list[Epoch]:
+    def editions(self) -> list[Edition]:
         """Read any new records, and return the stored full copies of the database with their logs, newest first."""
-        known = {(it.id, it.value): it for it in self._epochs if self._is_unchanged(it)}
+        known = {(it.id, it.value): it for it in self._editions if self._is_unchanged(it)}
         images = (
             (item.key.removeprefix(IMAGE_PREFIX), item.value, image)
             for item in self._node.scan(IMAGE_PREFIX, keyspace=self._keyspace, damaged=[])
             if (image := unpack_image(item.value or b""))
         )
-        found = (known.get((name, value)) or Epoch(name, value, *image) for name, value, image in images)
-        self._epochs = heapq.nlargest(SENT_EPOCHS_READ_MAX, found, key=lambda it: it.fence)
-        for epoch in self._epochs:
-            if not epoch.records and (mark := self.bookmark) and mark.fence == epoch.head.fence:
-                epoch.skip_to(mark, next(self.values(epoch, mark.records - 1, mark.records), b""))
+        found = (known.get((name, value)) or Edition(name, value, *image) for name, value, image in images)
+        self._editions = heapq.nlargest(SENT_EDITIONS_READ_MAX, found, key=lambda it: it.fence)
+        for edition in self._editions:
+            if not edition.records and (mark := self.bookmark) and mark.fence == edition.head.fence:
+                edition.skip_to(mark, next(self.values(edition, mark.records - 1, mark.records), b""))
                 self._has_skipped = True
-            all(map(epoch.append, self.values(epoch, epoch.records, SENT_LOG_RECORDS_MAX)))
+            all(map(edition.append, self.values(edition, edition.records, SENT_LOG_RECORDS_MAX)))
             if self._is_for_copy:
-                del epoch.totals[:]
-        return self._epochs
+                del edition.totals[:]
+        return self._editions
 
     def head(self, *, quorum: bool = False) -> FileHead | None:
         """Return the file's current version. Its `is_whole` is false if this node lacks a full copy to build on."""
-        epochs = self.epochs()
-        if whole := next(filter(self.has_image, epochs), None):
+        editions = self.editions()
+        if whole := next(filter(self.has_image, editions), None):
             return whole.head
-        return epochs[0].head._replace(is_whole=False) if epochs else None
+        return editions[0].head._replace(is_whole=False) if editions else None
 
     def audit(self) -> bool:
         """Read the stored logs of changed pages again, to find damage. Return False if a record has changed.
@@ -211,21 +211,21 @@ class SentStore(PageStore):
         Such a log is forgotten, so that it is read from its start.
         """
 
-        def is_intact(epoch: Epoch) -> bool:
-            values = self.values(epoch, 0, epoch.records)
-            return reduce(lambda crc, value: zlib.crc32(value, crc), values, 0) == epoch.log_crc
+        def is_intact(edition: Edition) -> bool:
+            values = self.values(edition, 0, edition.records)
+            return reduce(lambda crc, value: zlib.crc32(value, crc), values, 0) == edition.log_crc
 
-        known, self._epochs = self._epochs, list(filter(is_intact, self._epochs))
-        if known != self._epochs:
+        known, self._editions = self._editions, list(filter(is_intact, self._editions))
+        if known != self._editions:
             self.bookmark = None
         self._has_skipped = False
-        return known == self._epochs
+        return known == self._editions
 
     @property
     def audit_rest_s(self) -> float:
         """How long to pause after `audit` or `gap`, which both read every log record, to limit their CPU time."""
         return sum(
-            it.records / AUDITED_RECORDS_PER_S + it.log_bytes / AUDITED_BYTES_PER_S for it in self._epochs
+            it.records / AUDITED_RECORDS_PER_S + it.log_bytes / AUDITED_BYTES_PER_S for it in self._editions
         )
 
     def gap(self) -> str:
@@ -240,10 +240,10 @@ class SentStore(PageStore):
                 ends[position[0]] = max(position[1], ends.get(position[0], 0))
             else:
                 damaged.append(item.key)
-        epochs = self.epochs()
-        if (current := next(filter(self.has_image, epochs), None)) is None:
+        editions = self.editions()
+        if (current := next(filter(self.has_image, editions), None)) is None:
             return ""
-        if any(fence > current.fence and all(fence not in it.fences for it in epochs) for fence in ends):
+        if any(fence > current.fence and all(fence not in it.fences for it in editions) for fence in ends):
             return "the base image of a later version is missing or damaged"
         end = max([ends.get(current.fence, 0), *(it.end for it in current.image.inherited)])
         if (key := current.key(current.records)) in damaged or current.records < end:
@@ -257,7 +257,7 @@ class SentStore(PageStore):
         """
         self._scanned_s = now_s if self._scanned_s is None else self._scanned_s
         is_due = now_s >= self._scanned_s + min(LONG_LOG_REST_RATIO * self.audit_rest_s, LONG_LOG_REST_S_MAX)
-        is_short = sum(it.records for it in self._epochs) <= LONG_LOG_RECORDS
+        is_short = sum(it.records for it in self._editions) <= LONG_LOG_RECORDS
         if not (is_short or is_due or self._has_unread_records()):
             return ""
         self._scanned_s = now_s
@@ -267,7 +267,7 @@ class SentStore(PageStore):
 
     def _has_unread_records(self) -> bool:
         """Return whether a sample of keys shows records past the latest log's end, or a log without a full copy."""
-        latest, fences = self._epochs[0], {fence for it in self._epochs for fence in it.fences}
+        latest, fences = self._editions[0], {fence for it in self._editions for fence in it.fences}
         if any(self._get_intact([latest.key(latest.records + it) for it in PROBED_OFFSETS])):
             return True
         after = RECORD_PREFIX
@@ -294,26 +294,26 @@ class SentStore(PageStore):
         """Return the fencing token and the position of each log record whose preceding full copy is not stored."""
         items = self._node.scan(RECORD_PREFIX, keyspace=self._keyspace, damaged=[])
         positions = {at for it in items if (at := position_of(it.key, it.value or b""))}
-        stored = {fence for it in self.epochs() for fence in it.fences}
+        stored = {fence for it in self.editions() for fence in it.fences}
         return {it for it in positions if it[0] not in stored}
 
-    def has_image(self, epoch: Epoch) -> bool:
-        return self.blobs().state(epoch.base.ref).is_complete
+    def has_image(self, edition: Edition) -> bool:
+        return self.blobs().state(edition.base.ref).is_complete
 
-    def epoch_of(self, head: FileHead) -> Epoch | None:
-        return next((it for it in self._epochs if it.head.fence == head.fence), None)
+    def edition_of(self, head: FileHead) -> Edition | None:
+        return next((it for it in self._editions if it.head.fence == head.fence), None)
 
     def awaits_image(self, head: FileHead) -> bool:
         """Return whether a later version than `head` is known, whose full copy may still be on its way.
 
         No watch tells when that copy arrives.
         """
-        return any(it.head != head for it in self._epochs[:1])
+        return any(it.head != head for it in self._editions[:1])
 
     def base(self, head: FileHead) -> BaseImage | None:
-        self.epochs()
-        epoch = self.epoch_of(head)
-        return epoch.base if epoch and epoch.head.base_pages == head.base_pages else None
+        self.editions()
+        edition = self.edition_of(head)
+        return edition.base if edition and edition.head.base_pages == head.base_pages else None
 
     def owner(self, *, quorum: bool = False) -> None:
         """Return None, because a sender has no say in who owns a copy."""
@@ -329,13 +329,13 @@ class SentStore(PageStore):
         A page is yielded only when it is evicted from the `PageCache`, or at the end. The output therefore grows with
         the stored size of the log, and not with the size of all the page versions that it encodes.
         """
-        if (epoch := next(filter(self.has_image, self._epochs), None)) is None:
+        if (edition := next(filter(self.has_image, self._editions), None)) is None:
             return
         resumed, self._decoded = self._decoded, None
-        if resumed is None or resumed[:2] != (epoch, start):
-            resumed = epoch, 0, PageCache(epoch.head.page_bytes)
+        if resumed is None or resumed[:2] != (edition, start):
+            resumed = edition, 0, PageCache(edition.head.page_bytes)
         _, position, cache = resumed
-        yield from self._decode(epoch, cache, position, range(start, end), on_chunk)
+        yield from self._decode(edition, cache, position, range(start, end), on_chunk)
 
     def read_changes(
         self, start: int, end: int, read_copy: PageReader, on_chunk: Callable[[int], object]
@@ -346,26 +346,26 @@ class SentStore(PageStore):
 
         In page 1, the header fields that differ between replicas are arbitrary.
         """
-        if (epoch := next(filter(self.has_image, self._epochs), None)) is None:
+        if (edition := next(filter(self.has_image, self._editions), None)) is None:
             return
-        mark, size, cut = self.bookmark, epoch.head.page_bytes, self._cut_pages
+        mark, size, cut = self.bookmark, edition.head.page_bytes, self._cut_pages
         position, numbers = 0, array("I")
-        if mark and mark.fence == epoch.head.fence and mark.records <= start:
+        if mark and mark.fence == edition.head.fence and mark.records <= start:
             position, numbers = mark.records, mark.cached[:]
-        for record in filter(None, map(epoch.parse, self.values(epoch, position, start))):
+        for record in filter(None, map(edition.parse, self.values(edition, position, start))):
             numbers.extend(record.numbers)
 
         def read(number: int) -> bytes:
             return (read_copy(number) or cut.get(number, b""))[:size]
 
         cache = PageCache(size, cached_numbers(numbers, size), read)
-        yield from self._decode(epoch, cache, start, range(start, end), on_chunk)
-        beyond = sorted(it for it in cache.pages if it > epoch.head.pages)[: CUT_BYTES_MAX // size]
+        yield from self._decode(edition, cache, start, range(start, end), on_chunk)
+        beyond = sorted(it for it in cache.pages if it > edition.head.pages)[: CUT_BYTES_MAX // size]
         self._cut_pages = {it: cache.pages[it] or read(it) for it in beyond}
 
     def _decode(
         self,
-        epoch: Epoch,
+        edition: Edition,
         cache: PageCache,
         position: int,
         wanted: range,
@@ -373,8 +373,8 @@ class SentStore(PageStore):
     ) -> Iterator[PageChunk]:
         """Decode the log from `position` to the end of `wanted` into `cache`, and yield the changed pages."""
         start, end, changed = wanted.start, wanted.stop, set[int]()
-        for value in self.values(epoch, position, end):
-            if (record := epoch.parse(value)) is None or (pages := cache.decode(record)) is None:
+        for value in self.values(edition, position, end):
+            if (record := edition.parse(value)) is None or (pages := cache.decode(record)) is None:
                 return  # the file checksum will not match
             changed.update(pages)
             evicted = cache.advance(pages)
@@ -383,18 +383,18 @@ class SentStore(PageStore):
             position += 1
             if on_chunk and start < position < end:
                 on_chunk(position - start)
-        self._decoded = None if self._is_for_copy else (epoch, position, cache)
+        self._decoded = None if self._is_for_copy else (edition, position, cache)
         yield {it: zlib.compress(cache.pages[it], 1) for it in changed}
 
-    def cache_after(self, epoch: Epoch) -> PageCache | None:
+    def cache_after(self, edition: Edition) -> PageCache | None:
         """Return the cache of recent pages at the end of a log, or None unless `read_log` has just read all of it."""
-        return self._decoded[2] if self._decoded and self._decoded[:2] == (epoch, epoch.records) else None
+        return self._decoded[2] if self._decoded and self._decoded[:2] == (edition, edition.records) else None
 
-    def values(self, epoch: Epoch, start: int, end: int) -> Iterator[bytes]:
+    def values(self, edition: Edition, start: int, end: int) -> Iterator[bytes]:
         """Yield the values under the keys of the records from `start` up to `end`, until one cannot be read."""
         count = 2
         while start < end:
-            keys = [epoch.key(it) for it in range(start, min(start + count, end))]
+            keys = [edition.key(it) for it in range(start, min(start + count, end))]
             for item in self._get_intact(keys):
                 if item is None:
                     return
@@ -416,23 +416,23 @@ class SentStore(PageStore):
             return not self._node.roster()[0]["present"]
         return uplink is not None and uplink["member"] is None
 
-    def is_held_elsewhere(self, epoch: Epoch) -> bool:
-        """Return whether another node has the full copy of `epoch`, both its key and its blob, or there is no other.
+    def is_held_elsewhere(self, edition: Edition) -> bool:
+        """Return whether another node has both the key and the blob of an edition's image, or there is no other.
 
         A daemon before version 0.5 tells only whether all members have them. A leaf answers from the members'
         confirmations of its uploads, which count only once it has compared its keys with the member that it is
         connected to now.
         """
-        return any(it.get("holders") or it["state"] == "synced" for it in self._copies(epoch))
+        return any(it.get("holders") or it["state"] == "synced" for it in self._copies(edition))
 
-    def holders(self, epoch: Epoch) -> list[str]:
-        """Return the other members that are known to have the full copy of `epoch`, both its key and its blob."""
-        return [name for it in self._copies(epoch) for name in it.get("holders", ())]
+    def holders(self, edition: Edition) -> list[str]:
+        """Return the other members that are known to have the full copy of `edition`, both its key and its blob."""
+        return [name for it in self._copies(edition) for name in it.get("holders", ())]
 
-    def _copies(self, epoch: Epoch) -> list[dict[str, Any]]:
+    def _copies(self, edition: Edition) -> list[dict[str, Any]]:
         if self.is_cut_off() or is_behind(self._node, allows_lag=True):
             return []
-        key = IMAGE_PREFIX + epoch.id
+        key = IMAGE_PREFIX + edition.id
         items = self._node.call("sync.keys", prefix=key, limit=1, keyspace=self._keyspace)["items"]
         return [it for it in items if it["key"] == key]
 
@@ -441,7 +441,7 @@ class SentStore(PageStore):
 
     def delete(self, is_obsolete: Callable[[int, int], bool]) -> None:
         """Delete each stored full copy and log record for which `is_obsolete(fencing token, log position)` holds."""
-        kept = [it for it in self.epochs() if not is_obsolete(it.fence, it.records)]
+        kept = [it for it in self.editions() if not is_obsolete(it.fence, it.records)]
         images, logs = {it.fence for it in kept}, {fence for it in kept for fence in it.fences}
 
         def is_unneeded(key: bytes, value: bytes) -> bool:
@@ -472,7 +472,7 @@ class SentStore(PageStore):
         items = {it.key: it for it in found if it.key in keys}
         return [items.get(it) for it in keys]
 
-    def _is_unchanged(self, epoch: Epoch) -> bool:
+    def _is_unchanged(self, edition: Edition) -> bool:
         """Return whether the last record that was read still exists. The node may have started from an old copy."""
-        last = self.values(epoch, max(0, epoch.records - 1), epoch.records)
-        return next(map(zlib.crc32, last), None) == epoch.last_crc
+        last = self.values(edition, max(0, edition.records - 1), edition.records)
+        return next(map(zlib.crc32, last), None) == edition.last_crc

@@ -379,8 +379,8 @@ class CollectedCopy:
             self.schedule.conclude(check, judgement, local)
         if head is not None and head.total == local.file.checksums.total:
             # A restarted sender inherits the last version under its own token, before it sends what has changed.
-            epoch = store.epoch_of(head) if isinstance(store, SentStore) else None
-            self.schedule.fence = epoch.segment_of(head.end - 1).fence if epoch else head.fence
+            edition = store.edition_of(head) if isinstance(store, SentStore) else None
+            self.schedule.fence = edition.segment_of(head.end - 1).fence if edition else head.fence
         if local.file.is_read_only and self._check is None:
             self.schedule.plan(local.file.checksums.total)
 

@@ -2,8 +2,8 @@
 
 A replaced page is normally saved as its difference from its successor. If a power cut took that record with it, every
 earlier state would lack the page. As in a rollback journal, the log is therefore synced before a page is replaced.
-A page that changes in quick succession is instead saved whole once in an *epoch*, which here is a period of
-`EPOCH_S`. Its further changes need no sync, so a power cut can cost the states of the last epoch, and no others.
+A page that changes in quick succession is instead saved whole once in an *edition*, which here is a period of
+`EDITION_S`. Its further changes need no sync, so a power cut can cost the states of the last edition, and no others.
 
 The whole file is saved, if it fits, when it is removed, when the node becomes the writer, and for a small file
 whenever many pages have been replaced. Earlier states then no longer depend on the current file. A large file is
@@ -37,7 +37,7 @@ from .reader import is_gap
 from .records import Mark, ReplacedPages, difference
 from .segments import SOUND, SegmentLog, expire_others, history_path, list_pinned, read_segment
 
-EPOCH_S = 5.0
+EDITION_S = 5.0
 QUICK_SUCCESSION_S = 0.5
 PRUNE_INTERVAL_S = 10.0
 EXPIRE_OTHERS_INTERVAL_S = 600.0
@@ -80,14 +80,14 @@ class HistoryRecorder:
         self._opened: SegmentLog | None = None
         self._mark: Mark | None = None
         self.problem = self.loss = self._last_logged = ""
-        self._epoch_end_s = self._next_prune_s = self._next_expiry_s = self._replaced_s = -math.inf
-        self._epoch_pages = 0
-        """The file's page count when the current period of `EPOCH_S` began.
+        self._edition_end_s = self._next_prune_s = self._next_expiry_s = self._replaced_s = -math.inf
+        self._edition_pages = 0
+        """The file's page count when the current period of `EDITION_S` began.
 
         The states from before that period need no page with a higher number.
         """
         self._synced = PageSet()
-        """The pages that were saved whole and synced in the current period of `EPOCH_S`."""
+        """The pages that were saved whole and synced in the current period of `EDITION_S`."""
         self._last_replaced = PageSet()
         """The pages that the last update replaced, if they fit into one record. They were logged at `_replaced_s`."""
         self.pages_since_image = 0
@@ -175,11 +175,11 @@ class HistoryRecorder:
             for it in numbers
             if it in self._last_replaced and now_s < self._replaced_s + QUICK_SUCCESSION_S
         )
-        return PageSet(it for it in repeated if now_s >= self._epoch_end_s or it not in self._synced)
+        return PageSet(it for it in repeated if now_s >= self._edition_end_s or it not in self._synced)
 
     def save_image(self) -> None:
         """Save every page, so that the states up to now no longer depend on the file."""
-        self.pages_since_image, self._epoch_end_s = 0, -math.inf
+        self.pages_since_image, self._edition_end_s = 0, -math.inf
         numbers = PageSet(range(1, len(self._file.checksums) + 1))
         self._save(numbers, self._records(numbers), numbers)
 
@@ -332,7 +332,7 @@ class HistoryRecorder:
             in_wal = PageSet(it for it in file.wal_pages() if it in numbers)
             for _ in self._saving(in_wal, self._records(in_wal), in_wal):
                 pass
-            self.pages_since_image, self._epoch_end_s = 0, -math.inf
+            self.pages_since_image, self._edition_end_s = 0, -math.inf
             yield from self._saving(everything := PageSet(numbers), records(), everything)
 
     def _save(self, numbers: PageSet, records: Iterable[ReplacedPages], whole: PageSet) -> None:
@@ -398,10 +398,10 @@ class HistoryRecorder:
                 yield pages, [file.checksums.get(it) or 0 for it in pages]
 
     def _sync(self, segments: SegmentLog, numbers: PageSet, whole: PageSet) -> None:
-        if is_new_epoch := time.monotonic() >= self._epoch_end_s:
-            self._epoch_end_s, self._epoch_pages = time.monotonic() + EPOCH_S, len(self._file.checksums)
+        if is_new_edition := time.monotonic() >= self._edition_end_s:
+            self._edition_end_s, self._edition_pages = time.monotonic() + EDITION_S, len(self._file.checksums)
             self._synced.clear()
-        if is_new_epoch or any(it <= self._epoch_pages and it not in self._synced for it in numbers):
+        if is_new_edition or any(it <= self._edition_pages and it not in self._synced for it in numbers):
             segments.sync()
             self._synced.update(whole)
 
