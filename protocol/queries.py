@@ -17,8 +17,8 @@ from .errors import RequestError
 from .features.events.messages import Bid
 from .features.events.replay_buffer import BufferedEvent, EventCursor, ReplayBuffer, StreamId
 from .features.leaves.blobs import may_read_referrer
+from .features.leaves.leaf.uplink import Uplink
 from .features.leaves.link import REFUSED_ID, KnownLeaf
-from .features.leaves.uplink import Uplink
 from .features.primaries.lease_view import FencedLease
 from .features.sharding.placement.move_monitor import MoveMonitor
 from .features.sharding.replicas.queries import ShardQueries

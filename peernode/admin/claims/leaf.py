@@ -15,9 +15,9 @@ from peernode.protocol.core.completeness import Completeness
 from peernode.protocol.core.rows import Entry
 from peernode.protocol.features.claims.stopping import OwnReports, StopVerdict
 from peernode.protocol.features.claims.survey import Survey
+from peernode.protocol.features.leaves.leaf.uplink import Uplink
 from peernode.protocol.features.leaves.link import REFUSED_KEYSPACE, AskMember, UplinkStatus
 from peernode.protocol.features.leaves.messages import Standing
-from peernode.protocol.features.leaves.uplink import Uplink
 from peernode.protocol.inputs import Barrier
 from peernode.protocol.lifecycle.roster import Attendance
 from peernode.protocol.types import NodeId

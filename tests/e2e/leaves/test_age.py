@@ -18,7 +18,7 @@ from .fleets import TABLES, Fleet, database, files_in, fleet, query
 __all__ = ["fleet"]
 
 
-IMPORTS = "from peernode.protocol.features.leaves import intake, version_intake\n"
+IMPORTS = "from peernode.protocol.features.leaves.member import intake, version_intake\n"
 FEW_VERSIONS = patched(
     f"{IMPORTS}version_intake.VERSION_NAMES_MAX = 3\nversion_intake.SUPERSEDED_ROWS_KEPT = 1"
 )

@@ -20,8 +20,8 @@ from peernode.protocol.collections import layout as collections
 from peernode.protocol.collections.layout import CollectionKind, CollectionMember
 from peernode.protocol.core.blob_format import chunk_of, pack_chunk_list, reference_of
 from peernode.protocol.features.blobs import delta
+from peernode.protocol.features.leaves.member.space import OVER_SHARE
 from peernode.protocol.features.leaves.messages import Push, Pushed, Row, Upload, decode_update, encode
-from peernode.protocol.features.leaves.space import OVER_SHARE
 from peernode.protocol.keyspaces.definitions import MEMBERS_KEYSPACE
 
 from ...waiting import wait_until
@@ -34,7 +34,7 @@ from ..theft.thief import BLOBS, CORE, Thief
 
 DISK_MIB = 64
 YEAR_MS = 365 * 24 * 3600 * 1000
-ONE_DAY = patched("from peernode.protocol.features.leaves import space; space.DAY_MS = 1 << 60")
+ONE_DAY = patched("from peernode.protocol.features.leaves.member import space; space.DAY_MS = 1 << 60")
 """Keeps a test that runs at midnight from getting a second share."""
 CHUNK = bytes(500_000)
 
@@ -200,7 +200,8 @@ def keys_of(node: Client) -> list[bytes]:
 def test_a_backup_can_be_restored_whatever_was_uploaded(daemons: Daemons, tmp_path: Path) -> None:
     """The hub has stored uploads that no client could have written, as version 0.5 did."""
     lax = (
-        "from peernode.protocol.features.leaves import intake, validation\n"
+        "from peernode.protocol.features.leaves.member import intake\n"
+        "from peernode.protocol.features.leaves import validation\n"
         "intake.Intake.objection = lambda *_, **__: None\n"
         "validation.TTL_MS_MAX = 1 << 50"
     )
@@ -253,7 +254,7 @@ def restless(self, turn):  # an idle member would sleep between the passes
         self._next_step_s = turn.now.mono_s + 0.1
 GarbageCollector.tick = restless
 from pathlib import Path
-from peernode.protocol.features.leaves.presence import LeafRecordsTask
+from peernode.protocol.features.leaves.member.presence import LeafRecordsTask
 step, path = LeafRecordsTask.step, Path({path!r})
 def showing(self, *arguments):
     rows = [it for it in self._root.store.scan(0, b"\\0leaf-", None) if it.value]

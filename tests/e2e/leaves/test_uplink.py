@@ -143,7 +143,9 @@ def test_a_leaf_tries_to_leave_a_member_that_reaches_no_other(daemons: Daemons) 
 @pytest.mark.long
 def test_a_full_counter_is_reported_at_both_ends(daemons: Daemons) -> None:
     """The leaf gives the cause after a restart too."""
-    small = patched("from peernode.protocol.features.leaves import intake\nintake.COUNTER_ROWS_MAX = 1")
+    small = patched(
+        "from peernode.protocol.features.leaves.member import intake\nintake.COUNTER_ROWS_MAX = 1"
+    )
     hub = daemons("hub").start(prefix=small)
     with hub.connect() as owner:
         owner.call("kv.incr", key="visits")

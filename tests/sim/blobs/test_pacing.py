@@ -9,8 +9,8 @@ from msgspec.structs import replace
 from peernode.bridge_reports import REPORTS_KEYSPACE
 from peernode.features.blobs.limits import BLOB_PACED_COMMITS_PER_S
 from peernode.protocol.core.effects import Stage
-from peernode.protocol.features.leaves.presence import PRESENCE_PREFIX
-from peernode.protocol.features.leaves.receipts import RECEIPT_PREFIX
+from peernode.protocol.features.leaves.member.presence import PRESENCE_PREFIX
+from peernode.protocol.features.leaves.member.receipts import RECEIPT_PREFIX
 from peernode.protocol.keyspaces.definitions import DEFAULT_ID, SYSTEM_KEYSPACE, define
 
 from ..daemon.simulation import simulate

@@ -8,8 +8,8 @@ from peernode.bridges.files.path_versions import FILE, PathState
 from peernode.bridges.sql_sync.row_versions import RowBody
 from peernode.bridges.versions import ItemVersion, nearest_ancestors, unpack_version
 from peernode.protocol.clock import JUMP_HOLD_S
-from peernode.protocol.features.leaves import version_intake
-from peernode.protocol.features.leaves.shares import Shares
+from peernode.protocol.features.leaves.member import version_intake
+from peernode.protocol.features.leaves.member.shares import Shares
 from peernode.protocol.inputs import Put
 from peernode.protocol.keyspaces.definitions import SIBLINGS_KEYSPACE
 from peernode.protocol.kv.conflicts import purge, siblings

@@ -8,11 +8,11 @@ from peernode.protocol.clock import JUMP_HOLD_S
 from peernode.protocol.collections import packed
 from peernode.protocol.collections.layout import HEADERS, CollectionKind, CollectionMember
 from peernode.protocol.core.disk import DiskState
-from peernode.protocol.features.leaves import intake, presence, session
 from peernode.protocol.features.leaves.link import REFUSED_KEYSPACE
+from peernode.protocol.features.leaves.member import intake, presence, session
+from peernode.protocol.features.leaves.member.session import QUEUED_BYTES_MAX, WINDOW_BYTES
+from peernode.protocol.features.leaves.member.shares import LEAF_BURST_S, LEAF_ROWS_PER_S, UPLOADED_ROW_COST
 from peernode.protocol.features.leaves.messages import Row
-from peernode.protocol.features.leaves.session import QUEUED_BYTES_MAX, WINDOW_BYTES
-from peernode.protocol.features.leaves.shares import LEAF_BURST_S, LEAF_ROWS_PER_S, UPLOADED_ROW_COST
 from peernode.protocol.inputs import (
     CreateKeyspace,
     Delete,

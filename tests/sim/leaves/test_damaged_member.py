@@ -12,13 +12,14 @@ from msgspec.structs import replace
 from peernode.protocol.access.rights import Level
 from peernode.protocol.core.disk import DiskState
 from peernode.protocol.features.claims.overrides import AcknowledgeDamage
-from peernode.protocol.features.leaves import pages, uplink
-from peernode.protocol.features.leaves.comparison import Comparison
-from peernode.protocol.features.leaves.damaged_store import StoreDamage
-from peernode.protocol.features.leaves.intake import Intake
+from peernode.protocol.features.leaves import pages
+from peernode.protocol.features.leaves.leaf import uplink
+from peernode.protocol.features.leaves.leaf.comparison import Comparison
+from peernode.protocol.features.leaves.member.damaged_store import StoreDamage
+from peernode.protocol.features.leaves.member.intake import Intake
+from peernode.protocol.features.leaves.member.session import Session
 from peernode.protocol.features.leaves.messages import Open, decode_update
 from peernode.protocol.features.leaves.rows import hidden_rows
-from peernode.protocol.features.leaves.session import Session
 from peernode.protocol.inputs import DiskChecked, Increment, Put
 from peernode.protocol.replica.lost_keys import LostKeys
 

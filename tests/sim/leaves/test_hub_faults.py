@@ -3,15 +3,15 @@
 import pytest
 from msgspec.structs import replace
 
-from peernode.protocol.features.leaves import uplink
-from peernode.protocol.features.leaves.comparison import Comparison
+from peernode.protocol.features.leaves.leaf import uplink
+from peernode.protocol.features.leaves.leaf.comparison import Comparison
+from peernode.protocol.features.leaves.leaf.mirror import Mirror
+from peernode.protocol.features.leaves.leaf.outbox import Outbox
+from peernode.protocol.features.leaves.leaf.refused import RefusedWrites
+from peernode.protocol.features.leaves.leaf.resupply import Resupply
+from peernode.protocol.features.leaves.leaf.waiting_keys import WaitingKeys
+from peernode.protocol.features.leaves.member.uploads import Uploads
 from peernode.protocol.features.leaves.messages import Compared
-from peernode.protocol.features.leaves.mirror import Mirror
-from peernode.protocol.features.leaves.outbox import Outbox
-from peernode.protocol.features.leaves.refused import RefusedWrites
-from peernode.protocol.features.leaves.resupply import Resupply
-from peernode.protocol.features.leaves.uploads import Uploads
-from peernode.protocol.features.leaves.waiting_keys import WaitingKeys
 
 from ..mutation import caught_by, mutants_of, noop, wrap
 from . import hub_scripts as scripts

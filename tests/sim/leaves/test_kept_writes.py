@@ -3,8 +3,8 @@
 import pytest
 
 from peernode.protocol.access.rights import Level
-from peernode.protocol.features.leaves import intake
 from peernode.protocol.features.leaves.link import REFUSED_KEYSPACE
+from peernode.protocol.features.leaves.member import intake
 from peernode.protocol.inputs import Delete
 
 from .fleet import usual_grants

@@ -9,15 +9,16 @@ from peernode.protocol import wiring
 from peernode.protocol.antientropy.pre_horizon import PreHorizonEntries
 from peernode.protocol.clock import ClusterTime
 from peernode.protocol.collections.urgent_header_repair import SupersededHeaders
-from peernode.protocol.features.leaves import leaf_time, mirror, receipts, uplink
-from peernode.protocol.features.leaves.gateway import Gateway
-from peernode.protocol.features.leaves.intake import Intake
-from peernode.protocol.features.leaves.mirror import Mirror
-from peernode.protocol.features.leaves.outbox import Outbox
+from peernode.protocol.features.leaves.leaf import leaf_time, mirror, uplink
+from peernode.protocol.features.leaves.leaf.mirror import Mirror
+from peernode.protocol.features.leaves.leaf.outbox import Outbox
+from peernode.protocol.features.leaves.leaf.uplink import Uplink
+from peernode.protocol.features.leaves.member import receipts
+from peernode.protocol.features.leaves.member.gateway import Gateway
+from peernode.protocol.features.leaves.member.intake import Intake
+from peernode.protocol.features.leaves.member.receipts import Receipts
+from peernode.protocol.features.leaves.member.subscriptions import Subscriptions
 from peernode.protocol.features.leaves.ranges import Ranges
-from peernode.protocol.features.leaves.receipts import Receipts
-from peernode.protocol.features.leaves.subscriptions import Subscriptions
-from peernode.protocol.features.leaves.uplink import Uplink
 from peernode.protocol.recovery.clock_repair import ClockRepair
 
 from ..mutation import caught_by, during, mutants_of, noop, wrap

@@ -1,6 +1,6 @@
 """The receipts of a member that was replaced."""
 
-from peernode.protocol.features.leaves.receipts import RECEIPT_PREFIX
+from peernode.protocol.features.leaves.member.receipts import RECEIPT_PREFIX
 from peernode.protocol.lifecycle.removal import ForgetMember
 
 from .fleet import GC_AGE_S

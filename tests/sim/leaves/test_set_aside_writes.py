@@ -6,7 +6,7 @@ import pytest
 from peernode.protocol.access.rights import Level
 from peernode.protocol.collections import packed
 from peernode.protocol.collections.layout import CollectionKind
-from peernode.protocol.features.leaves import uploads
+from peernode.protocol.features.leaves.member import uploads
 from peernode.protocol.features.leaves.messages import Verdict
 from peernode.protocol.inputs import Put
 

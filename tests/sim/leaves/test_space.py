@@ -5,7 +5,7 @@ import pytest
 from peernode.protocol.core.disk import DiskState
 from peernode.protocol.errors import RequestError
 from peernode.protocol.features.leaves.link import ChargeLeafChunk
-from peernode.protocol.features.leaves.space import COPIES, Space
+from peernode.protocol.features.leaves.member.space import COPIES, Space
 from peernode.protocol.inputs import DiskChecked
 
 from ..cluster.checks import require

@@ -6,8 +6,9 @@
 
 import pytest
 
-from peernode.protocol.features.leaves import comparison, pages
-from peernode.protocol.features.leaves.comparison import Comparison
+from peernode.protocol.features.leaves import pages
+from peernode.protocol.features.leaves.leaf import comparison
+from peernode.protocol.features.leaves.leaf.comparison import Comparison
 from peernode.protocol.features.leaves.pages import Pages
 
 from ..cluster.checks import require

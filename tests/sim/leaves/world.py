@@ -30,8 +30,8 @@ from peernode.protocol.collections.layout import CollectionKind
 from peernode.protocol.core.blob_format import REF_MAGIC, BlobRef, reference_in
 from peernode.protocol.core.rows import Entry
 from peernode.protocol.errors import RequestError
-from peernode.protocol.features.leaves.intake import COUNTER_FULL
 from peernode.protocol.features.leaves.link import REFUSED_KEYSPACE
+from peernode.protocol.features.leaves.member.intake import COUNTER_FULL
 from peernode.protocol.features.leaves.messages import decode_update
 from peernode.protocol.features.leaves.rows import owner_of
 from peernode.protocol.inputs import Delete, Increment, Input, Put, PutMany, Touch, WriteMembers

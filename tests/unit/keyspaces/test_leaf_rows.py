@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import pytest
 
-from peernode.protocol.features.leaves.presence import PRESENCE_PREFIX
-from peernode.protocol.features.leaves.receipts import RECEIPT_PREFIX
-from peernode.protocol.features.leaves.space import ACCOUNT_PREFIX
+from peernode.protocol.features.leaves.member.presence import PRESENCE_PREFIX
+from peernode.protocol.features.leaves.member.receipts import RECEIPT_PREFIX
+from peernode.protocol.features.leaves.member.space import ACCOUNT_PREFIX
 from peernode.protocol.keyspaces.index import Keyspaces
 
 

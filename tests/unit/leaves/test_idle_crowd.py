@@ -22,7 +22,7 @@ from peernode.protocol.access.rights import Rights
 from peernode.protocol.access.rows import CredentialKind, UserCredential
 from peernode.protocol.core.rows import Entry
 from peernode.protocol.features.blobs.catalog import BlobCatalog, ChunkLease, KeyspaceBlobs
-from peernode.protocol.features.leaves.receipts import RECEIPT_PREFIX
+from peernode.protocol.features.leaves.member.receipts import RECEIPT_PREFIX
 from peernode.protocol.keyspaces.definitions import SYSTEM_KEYSPACE
 
 

@@ -6,20 +6,20 @@ starts itself, but a leaf cannot tell which rows were its own, so the member tha
 
 from __future__ import annotations
 
-from ...core.rows import Entry
-from ...core.turn import Turn
-from ...expiry_encoding import EARLIEST_HLC
-from ...gc.orphan_entry_rewrite import is_closed
-from ...keyspaces.definitions import SIBLINGS_KEYSPACE
-from ...kv.conflicts.row_names import ROW_NAME_BYTES, RowAuthors
-from ...kv.conflicts.siblings import ROW_PREFIX_BYTES, Dot, KeyVersions, version_prefix
-from ...kv.conflicts.version_rows import delete_row, newest_rows
-from ...limits import CONTEXT_ROWS_MAX
-from ...replica.entry import row_bytes
-from ...store_wiring import StoreComponents
-from ...types import FullKey
-from .link import PAYLOAD_BYTES_MAX
-from .messages import Verdict
+from ....core.rows import Entry
+from ....core.turn import Turn
+from ....expiry_encoding import EARLIEST_HLC
+from ....gc.orphan_entry_rewrite import is_closed
+from ....keyspaces.definitions import SIBLINGS_KEYSPACE
+from ....kv.conflicts.row_names import ROW_NAME_BYTES, RowAuthors
+from ....kv.conflicts.siblings import ROW_PREFIX_BYTES, Dot, KeyVersions, version_prefix
+from ....kv.conflicts.version_rows import delete_row, newest_rows
+from ....limits import CONTEXT_ROWS_MAX
+from ....replica.entry import row_bytes
+from ....store_wiring import StoreComponents
+from ....types import FullKey
+from ..link import PAYLOAD_BYTES_MAX
+from ..messages import Verdict
 from .shares import BYTES_PER_ROW
 
 VERSION_NAMES_MAX = CONTEXT_ROWS_MAX - 64

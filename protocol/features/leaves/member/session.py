@@ -6,17 +6,17 @@ from collections import deque
 from collections.abc import Iterable, Mapping
 from typing import NamedTuple
 
-from ...access.directory import User
-from ...core.blob_format import BlobRef
-from ...core.turn import Turn
-from ...replica.messages import as_heads
-from ...replica.store import CorruptRow, Origin
-from ...types import FullKey, NodeId
-from ...wire.fields import Head
-from .link import LeafCloseReason, LeafConnected, SendLeafPayload
-from .messages import ClockState, Opened, Page, Progress, Pushed, Row, Standing, Update, encode
+from ....access.directory import User
+from ....core.blob_format import BlobRef
+from ....core.turn import Turn
+from ....replica.messages import as_heads
+from ....replica.store import CorruptRow, Origin
+from ....types import FullKey, NodeId
+from ....wire.fields import Head
+from ..link import LeafCloseReason, LeafConnected, SendLeafPayload
+from ..messages import ClockState, Opened, Page, Progress, Pushed, Row, Standing, Update, encode
+from ..ranges import Ranges
 from .presence import Presence
-from .ranges import Ranges
 
 WINDOW_BYTES = 64 * 1024
 """How many bytes a member sends to a leaf before it waits until they have been written to the socket."""

@@ -10,16 +10,16 @@ from contextlib import suppress
 from hashlib import blake2b
 from typing import NamedTuple
 
-from ...collections import packed
-from ...collections.layout import MalformedRow, decode_member, is_header, row_kind
-from ...core.rows import Entry
-from ...core.turn import Turn
-from ...keyspaces.definitions import COUNTERS_KEYSPACE, MEMBERS_KEYSPACE, SIBLINGS_KEYSPACE
-from ...kv.conflicts.siblings import KeyVersions
-from ...kv.counters.layout import with_sum
-from ...replica.store import CorruptRow
-from ...store_wiring import StoreComponents
-from .messages import encode
+from ....collections import packed
+from ....collections.layout import MalformedRow, decode_member, is_header, row_kind
+from ....core.rows import Entry
+from ....core.turn import Turn
+from ....keyspaces.definitions import COUNTERS_KEYSPACE, MEMBERS_KEYSPACE, SIBLINGS_KEYSPACE
+from ....kv.conflicts.siblings import KeyVersions
+from ....kv.counters.layout import with_sum
+from ....replica.store import CorruptRow
+from ....store_wiring import StoreComponents
+from ..messages import encode
 
 DELETED = b"(deleted)"
 IN_PARTS = b"(a large collection; each unsent element has a key of its own)"

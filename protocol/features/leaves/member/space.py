@@ -17,23 +17,23 @@ from typing import NamedTuple
 import msgspec
 from msgspec.structs import replace
 
-from ...collections.layout import is_header
-from ...core.blob_format import BLOB_BYTES_MAX
-from ...core.disk import LOW_SPACE_DIVISOR
-from ...core.rows import Entry
-from ...core.turn import Turn
-from ...errors import DECODE_ERRORS
-from ...keyspaces.definitions import COUNTERS_KEYSPACE, SIBLINGS_KEYSPACE, SYSTEM_KEYSPACE
-from ...kv.conflicts import siblings
-from ...kv.conflicts.version_rows import newest_rows
-from ...kv.counters.layout import increment_key
-from ...store_wiring import StoreComponents
-from ...types import Instant
-from ..blobs.catalog import BlobCatalog
-from .blobs import blobs_named
-from .link import ChargeLeafChunk
-from .messages import Message, Row, encode
-from .ranges import Ranges
+from ....collections.layout import is_header
+from ....core.blob_format import BLOB_BYTES_MAX
+from ....core.disk import LOW_SPACE_DIVISOR
+from ....core.rows import Entry
+from ....core.turn import Turn
+from ....errors import DECODE_ERRORS
+from ....keyspaces.definitions import COUNTERS_KEYSPACE, SIBLINGS_KEYSPACE, SYSTEM_KEYSPACE
+from ....kv.conflicts import siblings
+from ....kv.conflicts.version_rows import newest_rows
+from ....kv.counters.layout import increment_key
+from ....store_wiring import StoreComponents
+from ....types import Instant
+from ...blobs.catalog import BlobCatalog
+from ..blobs import blobs_named
+from ..link import ChargeLeafChunk
+from ..messages import Message, Row, encode
+from ..ranges import Ranges
 
 ACCOUNT_PREFIX = b"\0leaf-space"
 COPIES = 3

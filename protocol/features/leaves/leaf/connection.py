@@ -6,11 +6,11 @@ from collections import deque
 
 import msgspec
 
-from ...core.turn import Turn
-from ...replica.store import Origin
-from ...types import FullKey, LinkId, NodeId
-from .link import SendLeafPayload
-from .messages import START, Compared, Page, Position, Push, Request, Standing, encode
+from ....core.turn import Turn
+from ....replica.store import Origin
+from ....types import FullKey, LinkId, NodeId
+from ..link import SendLeafPayload
+from ..messages import START, Compared, Page, Position, Push, Request, Standing, encode
 
 ROUND_RETRY_S = (0.5, 600.0)
 """The first and the longest delay before a leaf compares its keys again, after finding a difference."""

@@ -10,12 +10,12 @@ from collections.abc import Iterable
 
 import msgspec
 
-from ...core.rows import Entry, RecordRow
-from ...core.turn import Turn
-from ...keyspaces.definitions import COUNTERS_KEYSPACE
-from ...kv.counters.layout import amount_of, increment_key
-from ...replica.store import Store
-from .messages import Upload, encode
+from ....core.rows import Entry, RecordRow
+from ....core.turn import Turn
+from ....keyspaces.definitions import COUNTERS_KEYSPACE
+from ....kv.counters.layout import amount_of, increment_key
+from ....replica.store import Store
+from ..messages import Upload, encode
 from .outbox import Dot, Outbox
 
 SENT_RECORD = "sent-amount"

@@ -10,7 +10,7 @@ from heapq import heappop, heappush
 from itertools import count
 from math import inf
 
-from ...types import NodeId
+from ....types import NodeId
 from .session import Session
 
 MEMBER_ROWS_PER_S = 200_000

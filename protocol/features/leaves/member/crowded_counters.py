@@ -7,12 +7,12 @@ another row.
 
 from __future__ import annotations
 
-from ...core.stored_state import StoredState
-from ...core.turn import Turn
-from ...kv.counters.layout import counter_prefix
-from ...replica.replica import Replica
-from ...replica.store import Store
-from ...types import FullKey
+from ....core.stored_state import StoredState
+from ....core.turn import Turn
+from ....kv.counters.layout import counter_prefix
+from ....replica.replica import Replica
+from ....replica.store import Store
+from ....types import FullKey
 
 CROWDED_META_KEY = "crowded counters"
 CROWDED_COUNTERS_MAX = 16

@@ -13,22 +13,22 @@ from typing import TYPE_CHECKING
 
 from msgspec.structs import replace
 
-from ...clock import HybridClock, timestamp_ms
-from ...core.rows import Entry
-from ...core.turn import Turn
-from ...keyspaces.definitions import COUNTERS_KEYSPACE, MEMBERS_KEYSPACE, SIBLINGS_KEYSPACE
-from ...kv.counters.layout import increment_key
-from ...kv.counters.sums import SEQ_BYTES
-from ...recovery.write_gate import RunIdentity, fresh_lineage
-from ...replica.replica import Replica
-from ...replica.store import Origin, Store
-from ...replica.write_provenance import pack_source
-from ...types import FullKey, NodeId
-from .blobs import without_superseded_blob
-from .messages import BATCH_BYTES, KEY_ROWS_MAX, PUSH_ROWS, Progress, Push, Row, Upload
-from .ranges import Ranges, is_local_key
-from .rows import HIDDEN_KEYSPACES, has_hidden_rows, hidden_prefix, hidden_rows, owner_of
-from .validation import latest_timestamp
+from ....clock import HybridClock, timestamp_ms
+from ....core.rows import Entry
+from ....core.turn import Turn
+from ....keyspaces.definitions import COUNTERS_KEYSPACE, MEMBERS_KEYSPACE, SIBLINGS_KEYSPACE
+from ....kv.counters.layout import increment_key
+from ....kv.counters.sums import SEQ_BYTES
+from ....recovery.write_gate import RunIdentity, fresh_lineage
+from ....replica.replica import Replica
+from ....replica.store import Origin, Store
+from ....replica.write_provenance import pack_source
+from ....types import FullKey, NodeId
+from ..blobs import without_superseded_blob
+from ..messages import BATCH_BYTES, KEY_ROWS_MAX, PUSH_ROWS, Progress, Push, Row, Upload
+from ..ranges import Ranges, is_local_key
+from ..rows import HIDDEN_KEYSPACES, has_hidden_rows, hidden_prefix, hidden_rows, owner_of
+from ..validation import latest_timestamp
 
 if TYPE_CHECKING:
     from random import Random

@@ -14,34 +14,39 @@ from itertools import islice, takewhile
 
 from msgspec.structs import replace
 
-from ...clock import AHEAD_MAX_MS, COUNTER_BITS, timestamp_ms
-from ...collections import packed
-from ...collections.layout import is_converted, is_header, prefix_of, row_kind
-from ...core.rows import Entry
-from ...core.turn import Turn
-from ...expiry_encoding import EARLIEST_HLC
-from ...keyspaces.definitions import COUNTERS_KEYSPACE, MEMBERS_KEYSPACE, SIBLINGS_KEYSPACE, is_bridge_default
-from ...kv.conflicts import siblings
-from ...kv.conflicts.row_names import RowAuthors
-from ...kv.conflicts.version_rows import newest_rows
-from ...kv.counters import layout as counters
-from ...kv.write_validation import record_keyspace_name
-from ...replica.entry import outranks
-from ...replica.observers import AdoptedKey
-from ...replica.replica import LIFTED_REFRESH_STEP
-from ...replica.seq_ranges import NO_COVERAGE
-from ...replica.store import holds_keys
-from ...replica.write_provenance import pack_source, source_of
-from ...store_wiring import StoreComponents
-from ...types import FullKey
-from ...wire.fields import COUNTER_MAX
-from .bridge_values import bridge_objection
+from ....clock import AHEAD_MAX_MS, COUNTER_BITS, timestamp_ms
+from ....collections import packed
+from ....collections.layout import is_converted, is_header, prefix_of, row_kind
+from ....core.rows import Entry
+from ....core.turn import Turn
+from ....expiry_encoding import EARLIEST_HLC
+from ....keyspaces.definitions import (
+    COUNTERS_KEYSPACE,
+    MEMBERS_KEYSPACE,
+    SIBLINGS_KEYSPACE,
+    is_bridge_default,
+)
+from ....kv.conflicts import siblings
+from ....kv.conflicts.row_names import RowAuthors
+from ....kv.conflicts.version_rows import newest_rows
+from ....kv.counters import layout as counters
+from ....kv.write_validation import record_keyspace_name
+from ....replica.entry import outranks
+from ....replica.observers import AdoptedKey
+from ....replica.replica import LIFTED_REFRESH_STEP
+from ....replica.seq_ranges import NO_COVERAGE
+from ....replica.store import holds_keys
+from ....replica.write_provenance import pack_source, source_of
+from ....store_wiring import StoreComponents
+from ....types import FullKey
+from ....wire.fields import COUNTER_MAX
+from ..bridge_values import bridge_objection
+from ..messages import KEY_ROWS_MAX, PUSH_ROWS, Row, Verdict
+from ..ranges import Ranges, was_dropped
+from ..rows import content, has_hidden_rows, is_later
+from ..validation import is_well_formed, latest_timestamp, with_limited_ttl
 from .crowded_counters import CrowdedCounters
-from .messages import KEY_ROWS_MAX, PUSH_ROWS, Row, Verdict
-from .ranges import Ranges, was_dropped
-from .rows import content, has_hidden_rows, is_later
 from .shares import PACKED_MEMBER_COST
-from .validation import is_well_formed, latest_timestamp, with_limited_ttl
 from .version_intake import StoredVersions
 
 COUNTER_ROWS_MAX = 65_536

@@ -15,18 +15,18 @@ from itertools import islice, takewhile
 
 import msgspec
 
-from ...clock import timestamp_ms
-from ...core.rows import Entry
-from ...core.stored_state import StoredState
-from ...core.turn import Turn
-from ...store_wiring import StoreComponents
-from ...types import FullKey, NodeId
-from .messages import DamagedRow, Page, Position, Row
+from ....clock import timestamp_ms
+from ....core.rows import Entry
+from ....core.stored_state import StoredState
+from ....core.turn import Turn
+from ....store_wiring import StoreComponents
+from ....types import FullKey, NodeId
+from ..messages import DamagedRow, Page, Position, Row
+from ..pages import OVERSIZE, PAGE_ROWS
+from ..ranges import is_within
+from ..rows import compared_rows, full_key_at, has_hidden_rows, is_later, owner_of, read_range
 from .mirror import Mirror
 from .outbox import Dot
-from .pages import OVERSIZE, PAGE_ROWS
-from .ranges import is_within
-from .rows import compared_rows, full_key_at, has_hidden_rows, is_later, owner_of, read_range
 
 COMPARISON_META_KEY = "leaf_comparison"
 LOCAL_ROWS_MAX = 2 * OVERSIZE * PAGE_ROWS

@@ -1,7 +1,7 @@
 """What a member tells its leaves about the damage of its store, so that it can go on serving the intact rows.
 
 A leaf treats a missing row as deleted. Each page of rows therefore lists its unreadable rows, and sets `is_doubtful`
-while the member may have lost rows whose keys it does not know. comparison.py has the leaf's side.
+while the member may have lost rows whose keys it does not know. leaf/comparison.py has the leaf's side.
 
 A damaged member turns each leaf away once if another member is alive.
 """
@@ -10,16 +10,16 @@ from __future__ import annotations
 
 from msgspec.structs import replace
 
-from ...core.completeness import Completeness
-from ...core.stored_state import StoredState
-from ...core.turn import Turn
-from ...keyspaces.definitions import SYSTEM_KEYSPACE
-from ...store_wiring import StoreComponents
-from ...types import NodeId
-from .messages import DamagedRow, Page, Position, Pull
-from .ranges import is_local_key
+from ....core.completeness import Completeness
+from ....core.stored_state import StoredState
+from ....core.turn import Turn
+from ....keyspaces.definitions import SYSTEM_KEYSPACE
+from ....store_wiring import StoreComponents
+from ....types import NodeId
+from ..messages import DamagedRow, Page, Position, Pull
+from ..ranges import is_local_key
+from ..rows import HIDDEN_KEYSPACES, full_key_at
 from .receipts import RECEIPT_PREFIX
-from .rows import HIDDEN_KEYSPACES, full_key_at
 
 LOSS_META_KEY = "leaf_loss"
 

@@ -18,17 +18,17 @@ from collections.abc import Callable
 
 import msgspec
 
-from ...clock import timestamp_ms
-from ...core.rows import Entry
-from ...core.turn import Turn
-from ...errors import DECODE_ERRORS
-from ...keyspaces.definitions import SYSTEM_KEYSPACE
-from ...replica.messages import as_heads, as_vector
-from ...replica.store import Origin
-from ...store_wiring import StoreComponents
-from ...types import FullKey, NodeId
-from ...wire.fields import Head
-from .messages import Message, Progress, encode
+from ....clock import timestamp_ms
+from ....core.rows import Entry
+from ....core.turn import Turn
+from ....errors import DECODE_ERRORS
+from ....keyspaces.definitions import SYSTEM_KEYSPACE
+from ....replica.messages import as_heads, as_vector
+from ....replica.store import Origin
+from ....store_wiring import StoreComponents
+from ....types import FullKey, NodeId
+from ....wire.fields import Head
+from ..messages import Message, Progress, encode
 
 RECEIPT_PREFIX = b"\0leaf-receipt"
 LINEAGES_KEPT = 16

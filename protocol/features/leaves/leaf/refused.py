@@ -18,19 +18,19 @@ from itertools import islice
 import msgspec
 from msgspec.structs import replace
 
-from ...core.rows import Entry, RecordRow
-from ...core.turn import Turn
-from ...keyspaces.definitions import COUNTERS_KEYSPACE, define
-from ...kv.counters.layout import COUNTER_PREFIX_BYTES, amount_of, increment_key
-from ...kv.write_validation import record_keyspace_name
-from ...limits import KEY_BYTES_MAX
-from ...store_wiring import StoreComponents
-from ...types import FullKey
-from .link import REFUSED_ID, REFUSED_KEYSPACE
-from .messages import Message, Row, encode
+from ....core.rows import Entry, RecordRow
+from ....core.turn import Turn
+from ....keyspaces.definitions import COUNTERS_KEYSPACE, define
+from ....kv.counters.layout import COUNTER_PREFIX_BYTES, amount_of, increment_key
+from ....kv.write_validation import record_keyspace_name
+from ....limits import KEY_BYTES_MAX
+from ....store_wiring import StoreComponents
+from ....types import FullKey
+from ..link import REFUSED_ID, REFUSED_KEYSPACE
+from ..messages import Message, Row, encode
+from ..rows import content, has_hidden_rows, is_later
 from .outbox import Outbox
 from .refused_views import View, fingerprint, view_of_increments, views_of
-from .rows import content, has_hidden_rows, is_later
 from .sent_amounts import SentAmounts
 
 REFUSED_RECORD = "refused"

@@ -5,17 +5,17 @@ from __future__ import annotations
 from collections import defaultdict
 from itertools import islice
 
-from ...core.rows import Entry
-from ...kv.counters.layout import generation_of
-from ...prefix_index import PrefixIndex
-from ...replica.observers import MergeObserver
-from ...replica.replica import Replica
-from ...replica.store import CorruptRow, Store
-from ...types import FullKey
-from .messages import KEY_ROWS_MAX, Row
-from .pages import Pages
-from .ranges import is_local_key
-from .rows import HIDDEN_KEYSPACES, for_leaf, has_hidden_rows, hidden_rows, owner_of, stored_row
+from ....core.rows import Entry
+from ....kv.counters.layout import generation_of
+from ....prefix_index import PrefixIndex
+from ....replica.observers import MergeObserver
+from ....replica.replica import Replica
+from ....replica.store import CorruptRow, Store
+from ....types import FullKey
+from ..messages import KEY_ROWS_MAX, Row
+from ..pages import Pages
+from ..ranges import is_local_key
+from ..rows import HIDDEN_KEYSPACES, for_leaf, has_hidden_rows, hidden_rows, owner_of, stored_row
 from .session import Session
 
 

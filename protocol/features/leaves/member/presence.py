@@ -13,17 +13,17 @@ from itertools import groupby, islice
 import msgspec
 from msgspec.structs import replace
 
-from ...clock import timestamp_ms
-from ...core.component import Component
-from ...core.rows import Entry, MetaRow
-from ...core.turn import Turn
-from ...errors import DECODE_ERRORS
-from ...keyspaces.definitions import SYSTEM_KEYSPACE
-from ...store_wiring import StoreComponents
-from ...types import CommitNumber, Instant, NodeId
-from ..events.selected import LeafPlace
-from .link import KnownLeaf
-from .messages import Message, encode
+from ....clock import timestamp_ms
+from ....core.component import Component
+from ....core.rows import Entry, MetaRow
+from ....core.turn import Turn
+from ....errors import DECODE_ERRORS
+from ....keyspaces.definitions import SYSTEM_KEYSPACE
+from ....store_wiring import StoreComponents
+from ....types import CommitNumber, Instant, NodeId
+from ...events.selected import LeafPlace
+from ..link import KnownLeaf
+from ..messages import Message, encode
 from .receipts import RECEIPT_PREFIX, Receipts
 from .space import ACCOUNT_PREFIX
 

@@ -15,24 +15,23 @@ from typing import assert_never
 
 from msgspec.structs import replace
 
-from ...access.directory import User
-from ...access.rows import is_access_key
-from ...clock import AHEAD_MAX_MS, SUSPECT_MS, timestamp_ms
-from ...core.completeness import Completeness
-from ...core.component import Component, InputHandler
-from ...core.turn import Turn
-from ...errors import DECODE_ERRORS, RequestError
-from ...keyspaces.definitions import INTERNAL_KEY_PREFIX, SYSTEM_KEYSPACE
-from ...lifecycle.login_gate import LoginGate
-from ...outcomes import Done
-from ...replica.store import CorruptRow
-from ...store_wiring import StoreComponents
-from ...types import CommitNumber, Instant, LinkId, NodeId
-from ..blobs.catalog import BlobCatalog
-from . import link as links
-from .damaged_store import StoreDamage
-from .link import CloseLeafLink, LeafCloseReason
-from .messages import (
+from ....access.directory import User
+from ....access.rows import is_access_key
+from ....clock import AHEAD_MAX_MS, SUSPECT_MS, timestamp_ms
+from ....core.completeness import Completeness
+from ....core.component import Component, InputHandler
+from ....core.turn import Turn
+from ....errors import DECODE_ERRORS, RequestError
+from ....keyspaces.definitions import INTERNAL_KEY_PREFIX, SYSTEM_KEYSPACE
+from ....lifecycle.login_gate import LoginGate
+from ....outcomes import Done
+from ....replica.store import CorruptRow
+from ....store_wiring import StoreComponents
+from ....types import CommitNumber, Instant, LinkId, NodeId
+from ...blobs.catalog import BlobCatalog
+from .. import link as links
+from ..link import CloseLeafLink, LeafCloseReason
+from ..messages import (
     Ask,
     ClockState,
     Compared,
@@ -43,10 +42,11 @@ from .messages import (
     Push,
     decode_request,
 )
+from ..ranges import Ranges, resolve_grants
+from ..rows import HIDDEN_KEYSPACES
+from .damaged_store import StoreDamage
 from .presence import Presence, Presences, client_of, decode_presence
-from .ranges import Ranges, resolve_grants
 from .receipts import Receipts, merged
-from .rows import HIDDEN_KEYSPACES
 from .session import LinkFault, Session
 from .shares import BYTES_PER_ROW, REQUEST_COST, Shares
 from .space import OVER_SHARE, Bill

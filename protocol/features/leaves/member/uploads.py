@@ -6,19 +6,19 @@ from collections import deque
 from collections.abc import Iterator
 from typing import NamedTuple
 
-from ...core.blob_format import BlobRef
-from ...core.turn import Turn
-from ...replica.store import CorruptRow
-from ...store_wiring import StoreComponents
-from ...types import CommitNumber, FullKey
-from ...versions import LEAVES_SINCE
-from ..blobs.catalog import BlobCatalog
-from .blobs import blobs_named, referrer_for
+from ....core.blob_format import BlobRef
+from ....core.turn import Turn
+from ....replica.store import CorruptRow
+from ....store_wiring import StoreComponents
+from ....types import CommitNumber, FullKey
+from ....versions import LEAVES_SINCE
+from ...blobs.catalog import BlobCatalog
+from ..blobs import blobs_named, referrer_for
+from ..link import FetchLeafBlob, LeafCloseReason
+from ..messages import KEY_ROWS_MAX, PUSH_ROWS, Push, Pushed, Row, Upload, Verdict
+from ..rows import stored_row, stored_rows
 from .intake import Intake, Objection
-from .link import FetchLeafBlob, LeafCloseReason
-from .messages import KEY_ROWS_MAX, PUSH_ROWS, Push, Pushed, Row, Upload, Verdict
 from .receipts import Receipts, merged
-from .rows import stored_row, stored_rows
 from .session import QUEUED_BYTES_MAX, AwaitedBlob, LinkFault, Session
 from .shares import BYTES_PER_ROW, UPLOADED_ROW_COST
 from .space import OVER_SHARE, Bill, Space

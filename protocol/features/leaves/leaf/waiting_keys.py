@@ -16,16 +16,16 @@ from typing import NamedTuple
 
 from msgspec.structs import replace
 
-from ...clock import timestamp_ms
-from ...core.rows import Entry
-from ...core.turn import Turn
-from ...kv.conflicts.siblings import KeyVersions
-from ...store_wiring import StoreComponents
-from ...types import FullKey
-from .bridge_values import is_bridge_delete, is_bridge_write
-from .messages import PUSH_ROWS, Row, Upload
+from ....clock import timestamp_ms
+from ....core.rows import Entry
+from ....core.turn import Turn
+from ....kv.conflicts.siblings import KeyVersions
+from ....store_wiring import StoreComponents
+from ....types import FullKey
+from ..bridge_values import is_bridge_delete, is_bridge_write
+from ..messages import PUSH_ROWS, Row, Upload
+from ..rows import owner_of
 from .outbox import Dot, Outbox
-from .rows import owner_of
 
 RETRY_S = (0.5, 30.0)
 """The first and the longest delay before a leaf retries the uploads that a member has postponed."""

@@ -12,20 +12,17 @@ from collections import deque
 from collections.abc import Iterable, Mapping
 from math import inf
 
-from ...core.component import Component, InputHandler
-from ...core.durability_queue import AwaitedCommit
-from ...core.turn import Turn
-from ...errors import DECODE_ERRORS, RequestError
-from ...limits import ORIGINS_MAX
-from ...replica.messages import as_vector
-from ...store_wiring import StoreComponents
-from ...types import CommitNumber, FullKey, Instant, NodeId
-from . import link as links
-from .comparison import Comparison
-from .connection import PUSH_RETRY_S, ROUND_RETRY_S, STEP_S, Connection, Round
-from .leaf_time import LeafTime
-from .link import CloseLeafLink, LeafCloseReason, LeafRange, UplinkStatus
-from .messages import (
+from ....core.component import Component, InputHandler
+from ....core.durability_queue import AwaitedCommit
+from ....core.turn import Turn
+from ....errors import DECODE_ERRORS, RequestError
+from ....limits import ORIGINS_MAX
+from ....replica.messages import as_vector
+from ....store_wiring import StoreComponents
+from ....types import CommitNumber, FullKey, Instant, NodeId
+from .. import link as links
+from ..link import CloseLeafLink, LeafCloseReason, LeafRange, UplinkStatus
+from ..messages import (
     START,
     Ask,
     Compared,
@@ -40,10 +37,13 @@ from .messages import (
     Update,
     decode_update,
 )
+from ..ranges import is_within
+from ..rows import digest_of
+from .comparison import Comparison
+from .connection import PUSH_RETRY_S, ROUND_RETRY_S, STEP_S, Connection, Round
+from .leaf_time import LeafTime
 from .mirror import Mirror
-from .ranges import is_within
 from .resupply import Resupply
-from .rows import digest_of
 from .uploader import Uploader
 from .waiting_keys import WaitingKeys
 

@@ -12,11 +12,11 @@ expired by its own clock too.
 
 from __future__ import annotations
 
-from ...clock import COUNTER_BITS, PLAUSIBLE_CLOCK_MIN_MS, timestamp_ms
-from ...core.turn import Turn
-from ...store_wiring import StoreComponents
-from ...types import FullKey
-from .messages import ClockState, Update
+from ....clock import COUNTER_BITS, PLAUSIBLE_CLOCK_MIN_MS, timestamp_ms
+from ....core.turn import Turn
+from ....store_wiring import StoreComponents
+from ....types import FullKey
+from ..messages import ClockState, Update
 from .mirror import Mirror
 
 

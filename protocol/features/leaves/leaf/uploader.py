@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from math import inf
 
-from ...core.turn import Turn
-from ...store_wiring import StoreComponents
+from ....core.turn import Turn
+from ....store_wiring import StoreComponents
+from ..messages import Push, Pushed, Verdict
 from .connection import PUSH_RETRY_S, STEP_S, Connection
-from .messages import Push, Pushed, Verdict
 from .mirror import Mirror
 from .waiting_keys import WaitingKeys
 

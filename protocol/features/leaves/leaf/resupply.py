@@ -1,8 +1,8 @@
 """Queues rows for upload again: those that the members have lost, and refused writes that they may now accept.
 
 The leaf uploads lost rows as its own, as far as it may write their keys. Two things show a loss: the leaf has more
-writes of a departed writer than the members have, or a member's record of the leaf's uploads (receipts.py) has gone
-back.
+writes of a departed writer than the members have, or a member's record of the leaf's uploads (member/receipts.py) has
+gone back.
 """
 
 from __future__ import annotations
@@ -11,19 +11,19 @@ from collections import defaultdict
 from collections.abc import Mapping
 from itertools import islice
 
-from ...clock import AHEAD_MAX_MS, COUNTER_BITS
-from ...core.rows import Entry
-from ...core.turn import Turn
-from ...keyspaces.definitions import COUNTERS_KEYSPACE, SIBLINGS_KEYSPACE
-from ...replica.store import Origin
-from ...store_wiring import StoreComponents
-from ...types import FullKey, NodeId
-from .bridge_values import is_bridge_write
+from ....clock import AHEAD_MAX_MS, COUNTER_BITS
+from ....core.rows import Entry
+from ....core.turn import Turn
+from ....keyspaces.definitions import COUNTERS_KEYSPACE, SIBLINGS_KEYSPACE
+from ....replica.store import Origin
+from ....store_wiring import StoreComponents
+from ....types import FullKey, NodeId
+from ..bridge_values import is_bridge_write
+from ..ranges import is_within
+from ..rows import is_later, owner_of, values_of
 from .mirror import Mirror
-from .ranges import is_within
 from .refused import Refusal
 from .refused_views import fingerprint, views_of
-from .rows import is_later, owner_of, values_of
 
 STEP_ROWS = 1024
 RETRY_INTERVAL_S = 3600.0

@@ -8,26 +8,26 @@ from itertools import islice
 
 import msgspec
 
-from ...collections.layout import is_header
-from ...core.rows import Entry
-from ...core.stored_state import StoredState
-from ...core.turn import Turn
-from ...keyspaces import definitions
-from ...keyspaces.definitions import COUNTERS_KEYSPACE, SYSTEM_KEYSPACE, define
-from ...keyspaces.policies import LWW
-from ...kv.counters.layout import COUNTER_PREFIX_BYTES, generation_of
-from ...kv.counters.sums import SEQ_BYTES
-from ...kv.write_validation import record_keyspace_name
-from ...replica.custody import Custody
-from ...store_wiring import StoreComponents
-from ...types import FullKey
-from .bridge_values import bridge_objection
+from ....collections.layout import is_header
+from ....core.rows import Entry
+from ....core.stored_state import StoredState
+from ....core.turn import Turn
+from ....keyspaces import definitions
+from ....keyspaces.definitions import COUNTERS_KEYSPACE, SYSTEM_KEYSPACE, define
+from ....keyspaces.policies import LWW
+from ....kv.counters.layout import COUNTER_PREFIX_BYTES, generation_of
+from ....kv.counters.sums import SEQ_BYTES
+from ....kv.write_validation import record_keyspace_name
+from ....replica.custody import Custody
+from ....store_wiring import StoreComponents
+from ....types import FullKey
+from ..bridge_values import bridge_objection
+from ..messages import Opened, Range, Row
+from ..ranges import Ranges, is_local_key, is_within
+from ..rows import HIDDEN_KEYSPACES, content, is_later, owner_of, values_of
 from .connection import Connection
-from .messages import Opened, Range, Row
 from .outbox import Dot, Outbox
-from .ranges import Ranges, is_local_key, is_within
 from .refused import RefusedWrites
-from .rows import HIDDEN_KEYSPACES, content, is_later, owner_of, values_of
 
 MIRROR_META_KEY = "leaf"
 ERASE_STEP_ROWS = 1024

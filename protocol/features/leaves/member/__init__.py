@@ -1,0 +1,1 @@
+"""A member's side of its links to leaves. Start with gateway.py, which drives the other modules."""
