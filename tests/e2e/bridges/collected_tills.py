@@ -52,10 +52,12 @@ class Chain:
     def forge(self, name, *, skipping=0):
         """Append the last record of a log again with a wrong checksum, after a gap if `skipping`."""
         with self.connect() as node:
-            epoch = SentStore(node, self.prefix + name).epochs()[0]
-            record = unpack_record(node.get(epoch.key(epoch.records - 1), keyspace=self.prefix + name).value)
+            edition = SentStore(node, self.prefix + name).editions()[0]
+            record = unpack_record(
+                node.get(edition.key(edition.records - 1), keyspace=self.prefix + name).value
+            )
             forged = record._replace(commit=record.commit._replace(total=1))
-            key = record_key(epoch.id, epoch.records + skipping)
+            key = record_key(edition.id, edition.records + skipping)
             node.put(key, pack(forged), keyspace=self.prefix + name)
 
     def statuses(self):

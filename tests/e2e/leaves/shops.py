@@ -44,9 +44,9 @@ class Shop:
     def await_copy(self, path: Path) -> None:
         self.fleet.wait_for(lambda: dump(self.copy) == dump(path))
 
-    def await_one_epoch(self) -> None:
+    def await_one_edition(self) -> None:
         with self.fleet.hub.connect() as node:
-            self.fleet.wait_for(lambda: len(SentStore(node, "till").epochs()) == 1)
+            self.fleet.wait_for(lambda: len(SentStore(node, "till").editions()) == 1)
 
     def recover(self, node: str, name: str) -> Path:
         path = self.fleet.directory / name

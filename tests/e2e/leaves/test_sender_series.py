@@ -31,8 +31,8 @@ def test_restarts_share_their_ids_while_a_hub_is_away(fleet: Fleet) -> None:  # 
         store = SentStore(node, "till")
         for _ in range(2):
             sell(fleet, till, copy, 1)
-            fleet.wait_for(lambda: sell(fleet, till, copy, 1) or b"-" in store.epochs()[0].id)
-            prefixes.append(store.epochs()[0].id.partition(b"-")[0])
+            fleet.wait_for(lambda: sell(fleet, till, copy, 1) or b"-" in store.editions()[0].id)
+            prefixes.append(store.editions()[0].id.partition(b"-")[0])
             assert sender.stop() == 0
             sender.start()
     assert prefixes[0] == prefixes[1] != b"t0"

@@ -40,7 +40,7 @@ def test_sales_after_a_prepared_takeover_are_saved(fleet: Fleet, kind: str) -> N
     hub.start(listen=hub.address)
     shop.restart(shop.old)
     shop.await_copy(path)
-    shop.await_one_epoch()
+    shop.await_one_edition()
     assert shop.saved(path) == [dump(shop.till)]
     fleet.wait_for(lambda: "is saved in" in shop.health("new"))
 
@@ -78,7 +78,7 @@ def test_an_old_disk_is_refused_and_its_takeover_saves_the_later_sales(fleet: Fl
     shop.stop(sender)
     shop.send("old", shop.till, "--take-over")
     shop.await_copy(shop.till)
-    shop.await_one_epoch()
+    shop.await_one_edition()
     assert newest in shop.saved(shop.till)
 
 
@@ -142,7 +142,7 @@ def test_no_state_of_a_thief_blocks_the_successor(fleet: Fleet, forged: dict) ->
         sell(path, 1)
         sender = shop.send(node, path)
         shop.await_copy(path)
-        shop.await_one_epoch()
+        shop.await_one_edition()
         shop.stop(sender)
         assert shop.saved(path) == []
         path = shop.recover("new", successor) if successor else path

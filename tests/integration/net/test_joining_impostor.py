@@ -29,7 +29,7 @@ from peernode.protocol.types import NodeId
 from peernode.runtime.data_dir import DataDir
 from peernode.runtime.time_and_random import RealEnvironment
 
-from ...unit.fixtures.messages import ALICE, BOB, BOB_GRANT, CLUSTER_KEY, key
+from ...unit.fixtures.messages import ALICE, BOB, BOB_CHAINS, CLUSTER_KEY, key
 from .fixed_resolver import FixedResolver
 
 SECRET = b"sixteen  bytes.."
@@ -46,7 +46,7 @@ async def join_through_impostor(directory: Path, any_member: bool, reason: str) 
     ticket = Ticket(id_of(SECRET, ALICE.node_id), SECRET, CLUSTER_KEY.node_id, (address,))
 
     async def grant(request: JoinRequest, _: bytes) -> JoinGranted:
-        issued = issue(key(2).private, BOB_GRANT.issuing, NodeId(request.node_id))
+        issued = issue(key(2).private, BOB_CHAINS.issuing, NodeId(request.node_id))
         return JoinGranted(issued.chain, issued.issuing, ())
 
     async def answer() -> None:
@@ -78,7 +78,7 @@ def test_only_a_holder_of_the_ticket_can_admit(tmp_path: Path, any_member: bool,
 @pytest.mark.trio
 async def test_join_tries_every_address_of_a_name(monkeypatch: pytest.MonkeyPatch) -> None:
     """A joiner tries every address of a seed name, which may cover all members but only one ticket issuer."""
-    issuer, joined = "127.0.0.2:7755", JoinResult(BOB_GRANT, ())
+    issuer, joined = "127.0.0.2:7755", JoinResult(BOB_CHAINS, ())
 
     async def redeem(_: Ticket, address: str, *__: object) -> JoinResult:
         if address != issuer:
@@ -100,7 +100,7 @@ async def test_slow_dns_lookup_does_not_delay_other_seeds(
     monkeypatch: pytest.MonkeyPatch, autojump_clock: trio.abc.Clock
 ) -> None:
     """A hanging DNS lookup for one seed does not delay joining through another seed."""
-    joined = JoinResult(BOB_GRANT, ())
+    joined = JoinResult(BOB_CHAINS, ())
 
     async def look_up(name: str) -> list[str]:
         await trio.sleep(60 if name == "lost.invalid:7755" else 0)

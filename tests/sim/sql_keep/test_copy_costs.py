@@ -13,7 +13,7 @@ from peernode.bridges.sql_keep.shared import sent_format, sent_store
 from peernode.bridges.sql_keep.shared.database import SqliteFile
 from peernode.bridges.sql_keep.shared.preconditions import sidecar_path
 from peernode.bridges.sql_keep.shared.sent_format import PageCache
-from peernode.bridges.sql_keep.shared.sent_store import Epoch
+from peernode.bridges.sql_keep.shared.sent_store import Edition
 
 from ..mutation import wrap
 from .simulation import read, simulated
@@ -29,7 +29,7 @@ class Chain:
         self.simulation, self.shop, self.office = simulation, simulation.shop, simulation.offices[0]
         self.counts = Counter()
         patch.setattr(sent_format, "SENT_LOG_BYTES_MIN", 1 << 20)
-        for owner, name in ((Epoch, "parse"), (PageCache, "decode"), (SqliteFile, "audit")):
+        for owner, name in ((Edition, "parse"), (PageCache, "decode"), (SqliteFile, "audit")):
             wrap(patch, owner, name, self._counting(name))
         self.shop.write(size=5)
         simulation.end()
@@ -95,7 +95,7 @@ def test_a_restarted_copy_reads_only_new_records(chain):
 def test_an_idle_copy_holds_no_pages_and_reads_nothing(chain, monkeypatch):
     """It has eight descriptors at most, does not compare its pages each second, and only probes for a gap."""
     store = chain.office.store
-    assert store._decoded is None and not any(it.totals for it in store._epochs)
+    assert store._decoded is None and not any(it.totals for it in store._editions)
     chain.office.role._audited_s -= 2 * standby.AUDIT_INTERVAL_S
     chain.office.role._compared_s = chain.office.role._audited_s
     assert chain.update() == (0, 0) and not chain.counts["audit"]
@@ -138,9 +138,9 @@ def test_a_file_that_shrinks_and_grows_needs_no_replay(chain):
 def test_damage_before_the_bookmark_is_noticed_later(chain, name):
     """The restarted copy reads the skipped records when its first scan is due, and follows the sender's repair."""
     office = chain.office
-    epoch = office.store.epochs()[0]
+    edition = office.store.editions()[0]
     office.kill()
-    chain.simulation.delete_record(office, *DAMAGES[name](epoch, office.node.rows))
+    chain.simulation.delete_record(office, *DAMAGES[name](edition, office.node.rows))
     chain.update()
     assert not chain.gap()
     assert "missing or damaged" in chain.gap(sent_store.LONG_LOG_REST_S_MAX)
@@ -150,15 +150,15 @@ def test_damage_before_the_bookmark_is_noticed_later(chain, name):
 
 @pytest.mark.parametrize("lost", ["record", "image"])
 def test_a_probe_finds_what_a_copy_cannot_apply(chain, lost):
-    """Later records follow a hole, or belong to an epoch whose image is missing."""
+    """Later records follow a hole, or belong to an edition whose image is missing."""
     office = chain.office
-    epoch = office.store.epochs()[0]
+    edition = office.store.editions()[0]
     if lost == "image":
         chain.shop.kill()
     for _ in range(2):
         chain.shop.write(SALE, 5)
         chain.shop.run()
-    missing = b"image/" if lost == "image" else epoch.key(epoch.records)
+    missing = b"image/" if lost == "image" else edition.key(edition.records)
     chain.simulation.deliver(
         chain.shop, office, lambda keys: [it for it in keys if not it.startswith(missing)]
     )

@@ -94,9 +94,9 @@ GAPS = "hole", "first record", "junk", "junk at the end"
 def test_a_sender_repairs_its_version(monkeypatch, name, is_restarted):
     """The file does not change meanwhile."""
     with simulated() as simulation:
-        epoch, shop, office = started(simulation, monkeypatch), simulation.shop, simulation.offices[0]
+        edition, shop, office = started(simulation, monkeypatch), simulation.shop, simulation.offices[0]
         assert not SentStore(office.node, KEYSPACE).gap()
-        simulation.delete_record(office, *DAMAGES[name](epoch, office.node.rows))
+        simulation.delete_record(office, *DAMAGES[name](edition, office.node.rows))
         assert bool(SentStore(office.node, KEYSPACE).gap()) == (name in GAPS)
         simulation.sync()
         if is_restarted:
@@ -109,8 +109,8 @@ def test_a_sender_repairs_its_version(monkeypatch, name, is_restarted):
 def test_a_row_that_fails_its_checksum_is_a_gap(monkeypatch):
     """The daemon refuses any batch that has the row, and a scan names it."""
     with simulated() as simulation:
-        epoch, node = started(simulation, monkeypatch), simulation.shop.node
-        bad, get_many = epoch.key(3), node.get_many
+        edition, node = started(simulation, monkeypatch), simulation.shop.node
+        bad, get_many = edition.key(3), node.get_many
 
         def refusing(keys, keyspace):
             if bad in keys:
@@ -125,7 +125,7 @@ def test_a_row_that_fails_its_checksum_is_a_gap(monkeypatch):
         node.get_many, node.scan = refusing, scan
         assert bad.decode() in SentStore(node, KEYSPACE).gap()
         simulation.end()
-        assert SentStore(node, KEYSPACE).epochs()[0].head.fence > epoch.fence
+        assert SentStore(node, KEYSPACE).editions()[0].head.fence > edition.fence
 
 
 def test_recovery_waits_for_an_earlier_image_while_the_latest_is_lost(monkeypatch):
@@ -138,8 +138,8 @@ def test_recovery_waits_for_an_earlier_image_while_the_latest_is_lost(monkeypatc
             return BlobState(60, 0, False, "no member has the chunks")
         return BlobState(60, min(60, clock.now_s), clock.now_s >= 60, "")
 
-    epochs = [SimpleNamespace(base=SimpleNamespace(ref=it)) for it in ("lost", "earlier")]
-    store = SimpleNamespace(epochs=lambda: epochs, blobs=lambda: SimpleNamespace(state=state))
+    editions = [SimpleNamespace(base=SimpleNamespace(ref=it)) for it in ("lost", "earlier")]
+    store = SimpleNamespace(editions=lambda: editions, blobs=lambda: SimpleNamespace(state=state))
     monkeypatch.setattr(recovery, "time", SimpleNamespace(monotonic=lambda: clock.now_s))
     assert recovery.await_image(store, lambda _: None) == "no member has the chunks"
     assert state("earlier").is_complete

@@ -135,8 +135,8 @@ def test_a_lost_record_is_repaired_with_or_without_a_notification():
         for cause, wait_s in (("change", 1), ("restart", 1), ("", 31)):
             loop.shop.write(SALE, 5)
             yield from settle()
-            epoch = SentStore(loop.shop.node, KEYSPACE).epochs()[0]
-            loop.shop.node.put(epoch.key(epoch.records - 1), None, KEYSPACE)
+            edition = SentStore(loop.shop.node, KEYSPACE).editions()[0]
+            loop.shop.node.put(edition.key(edition.records - 1), None, KEYSPACE)
             assert not loop.is_sent
             loop.changes += [cause] * (cause == "change")
             loop.state.connections += cause == "restart"

@@ -57,12 +57,12 @@ def test_a_recovery_admits_that_the_last_records_are_gone(place, simulation, mon
     """The sender is stopped. Without tombstones, as after a purge or damage, a copy's history shows it."""
     simulation.history_s, hq = 86400 * (evidence == "history"), simulation.offices[0]
     with monkeypatch.context() as patch:
-        epoch = started(simulation, patch)
+        edition = started(simulation, patch)
         simulation.shop.kill()
         first, second = simulation.add_shop("first"), simulation.add_shop("second")
         simulation.sync()
         assert not first.recover()["degraded"]
-        for key in map(epoch.key, range(epoch.records - count, epoch.records)):
+        for key in map(edition.key, range(edition.records - count, edition.records)):
             if evidence == "tombstones":
                 simulation.delete_record(hq, key)
             else:
@@ -81,8 +81,8 @@ def test_the_tombstones_of_an_earlier_log_are_no_evidence():
             shop.write(size=5)
             shop.run()
             simulation.sync()
-            epoch = SentStore(shop.node, KEYSPACE).epochs()[0]
-            if epoch.key(epoch.records) in shop.node.rows:
+            edition = SentStore(shop.node, KEYSPACE).editions()[0]
+            if edition.key(edition.records) in shop.node.rows:
                 reused += 1
                 assert not new.recover()["degraded"]
                 for path in new.path.parent.iterdir():

@@ -17,23 +17,23 @@ def sell(simulation, count, shop=None):
 
 
 def started(simulation, monkeypatch):
-    """Send a file and eight sales, and return the epoch that holds them all."""
+    """Send a file and eight sales, and return the edition that holds them all."""
     monkeypatch.setattr(sent_format, "SENT_LOG_BYTES_MIN", 1 << 16)
     simulation.shop.write(size=5)
     simulation.end()
     sell(simulation, 8)
     simulation.end()
-    (epoch,) = SentStore(simulation.shop.node, KEYSPACE).epochs()
-    return epoch
+    (edition,) = SentStore(simulation.shop.node, KEYSPACE).editions()
+    return edition
 
 
 DAMAGES = {
-    "hole": lambda epoch, _: (epoch.key(3), None),
-    "first record": lambda epoch, _: (epoch.key(0), None),
-    "junk": lambda epoch, _: (epoch.key(3), b"junk"),
-    "junk at the end": lambda epoch, _: (epoch.key(epoch.records - 1), b"junk"),
-    "last record": lambda epoch, _: (epoch.key(epoch.records - 1), None),
-    "other record": lambda epoch, rows: (epoch.key(3), rows[epoch.key(4)].value),
-    "image": lambda epoch, _: (b"image/" + epoch.id, None),
-    "junk image": lambda epoch, _: (b"image/" + epoch.id, b"junk"),
+    "hole": lambda edition, _: (edition.key(3), None),
+    "first record": lambda edition, _: (edition.key(0), None),
+    "junk": lambda edition, _: (edition.key(3), b"junk"),
+    "junk at the end": lambda edition, _: (edition.key(edition.records - 1), b"junk"),
+    "last record": lambda edition, _: (edition.key(edition.records - 1), None),
+    "other record": lambda edition, rows: (edition.key(3), rows[edition.key(4)].value),
+    "image": lambda edition, _: (b"image/" + edition.id, None),
+    "junk image": lambda edition, _: (b"image/" + edition.id, b"junk"),
 }

@@ -48,7 +48,7 @@ from peernode.protocol.wire.envelope import EnvelopeSigner, check_signature, rea
 from peernode.protocol.wire.frames import FrameDecoder, FrameKind, frame
 from peernode.protocol.wire.hello import Close, Hello, SignedBody, close_frame, read_close
 
-from ..fixtures.messages import ALICE, BOB, BOB_GRANT, CLUSTER_KEY, HEAD, REGISTRY, SAMPLES, hello, key
+from ..fixtures.messages import ALICE, BOB, BOB_CHAINS, CLUSTER_KEY, HEAD, REGISTRY, SAMPLES, hello, key
 from .identities import alice
 
 DIRECTORY = Path(__file__).parent / "golden"
@@ -111,7 +111,7 @@ GOLDEN: dict[str, Golden] = {
     "v1/join-request.bin": join(REQUEST, decode_request),
     "v6/join-request.bin": join(replace(REQUEST, protocol_max=6), decode_request),
     "v1/join-granted.bin": join(
-        JoinGranted(BOB_GRANT.chain, BOB_GRANT.issuing, ("10.0.0.1:7000",)), decode_response
+        JoinGranted(BOB_CHAINS.chain, BOB_CHAINS.issuing, ("10.0.0.1:7000",)), decode_response
     ),
     "v1/join-refused.bin": join(JoinDenied("not_allowed", "the ticket is used up"), decode_response),
     "v1/ticket.txt": Golden(TICKET, TICKET.text().encode(), lambda b: tickets.parse(b.decode())),

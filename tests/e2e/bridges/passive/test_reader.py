@@ -4,13 +4,13 @@ import os
 import signal
 import subprocess
 import sys
-from contextlib import closing
+from contextlib import ExitStack, closing
 from pathlib import Path
 from types import SimpleNamespace
 
 import pytest
 
-from peernode.bridges.sql_keep.passive import probes, recent_pages, wal_reader
+from peernode.bridges.sql_keep.passive import probes, reader, recent_pages, wal_reader
 from peernode.bridges.sql_keep.passive.file_scan import FileScan
 from peernode.bridges.sql_keep.passive.obstacles import NoSnapshot, Obstacle
 from peernode.bridges.sql_keep.passive.open_database import OpenDatabase
@@ -23,7 +23,7 @@ from peernode.bridges.sql_keep.shared.page_collections import PageSet
 from ....sim.mutation import caught_by, mutants_of, noop, scripts_of, wrap
 from ....waiting import wait_until
 from .application import REPRICE, SALE, STATE, insert, transaction
-from .scripted_files import WAL, scripted
+from .scripted_files import WAL, Scene, scripted
 
 pytestmark = pytest.mark.fast
 
