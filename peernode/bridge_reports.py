@@ -169,8 +169,8 @@ def decode_replies(kind: str, replies: Iterable[tuple[str, bytes | None]]) -> li
 
 def refreshed(kind: str, report: Report, replies: list[Report]) -> Report | None:
     """Return a report with the current values from its bridge's reply, or None if there is no valid one."""
-    own = (it for it in replies if _bridge_of(it) == _bridge_of(report))
-    updated = (report | it | {"keyspace": report["keyspace"]} for it in own)
+    own = (reply for reply in replies if _bridge_of(reply) == _bridge_of(report))
+    updated = (report | answer | {"keyspace": report["keyspace"]} for answer in own)
     return next(filter(REPORT_SHAPES[kind], updated), None)
 
 
@@ -207,18 +207,18 @@ def reports_agree(group: list[Report]) -> bool:
     A copy of a subdirectory is compared with the other copies of it, and with the checksum that each whole directory
     reports for that subdirectory (`subtotals`).
     """
-    wholes = [it for it in group if "subdirectory" not in it]
-    totals = {(it.get("subdirectory"), it["total"]) for it in group}
+    wholes = [report for report in group if "subdirectory" not in report]
+    totals = {(report.get("subdirectory"), report["total"]) for report in group}
     names = {name for name, _ in totals}
-    totals |= {(name, it.get("subtotals", {}).get(name)) for it in wholes for name in names - {None}}
+    totals |= {(name, whole.get("subtotals", {}).get(name)) for whole in wholes for name in names - {None}}
     return 0 < len(totals) == len(names) and not any(
-        it.get(name) for it in group for name in OUT_OF_SYNC_FIELDS
+        report.get(name) for report in group for name in OUT_OF_SYNC_FIELDS
     )
 
 
 def equals_subtotal(bridge: Mapping[str, Any], current: list[Report]) -> bool | None:
     """Return whether a leaf's copy of a subdirectory equals the members', or None if that is unknown."""
-    totals = {it.get("subtotals", {}).get(bridge["subdirectory"]) for it in current}
+    totals = {report.get("subtotals", {}).get(bridge["subdirectory"]) for report in current}
     return bridge["subtotal"] == str(totals.pop()) if len(totals) == 1 and None not in totals else None
 
 
@@ -227,9 +227,14 @@ def subtotals_request(subdirectories: Iterable[str]) -> bytes:
 
     The names that do not fit into one request are left out.
     """
-    names = sorted({it.encode() for it in subdirectories if _name(it) and it and "\0" not in it}, key=len)[
-        :SUBTOTALS_MAX
-    ]
+    names = sorted(
+        {
+            subdirectory.encode()
+            for subdirectory in subdirectories
+            if _name(subdirectory) and subdirectory and "\0" not in subdirectory
+        },
+        key=len,
+    )[:SUBTOTALS_MAX]
     sizes = accumulate(len(json.dumps(name.decode())) for name in names)
     return b"\0".join(
         name for name, size in zip(names, sizes, strict=True) if size <= SUBTOTAL_NAMES_BYTES_MAX
@@ -242,7 +247,7 @@ def confirm_directories(group: list[Report], replies: list[Report]) -> tuple[lis
     The report of a bridge that did not reply gets `no_response`. Bridges of version 0.2 never reply, so their reports
     are left unchanged.
     """
-    current = [_confirmed(it, replies) if it.get("responds") else it for it in group]
+    current = [_confirmed(report, replies) if report.get("responds") else report for report in group]
     return current, [
         f"{place} on {node} is not compared, because its report has not arrived: see peernode health"
         for node, place in sorted({*map(_bridge_of, replies)} - {*map(_bridge_of, group)})
@@ -273,10 +278,12 @@ def _is_bounded(document: object) -> bool:
     level, remaining = [document], REPORT_VALUES_MAX
     for _ in range(REPORT_DEPTH_MAX):
         remaining -= len(level)
-        if remaining < 0 or not all(math.isfinite(it) for it in level if isinstance(it, float)):
+        if remaining < 0 or not all(math.isfinite(value) for value in level if isinstance(value, float)):
             return False
         containers = (
-            it.values() if isinstance(it, dict) else it for it in level if isinstance(it, dict | list)
+            value.values() if isinstance(value, dict) else value
+            for value in level
+            if isinstance(value, dict | list)
         )
-        level = [child for it in containers for child in it]
+        level = [child for container in containers for child in container]
     return not level

@@ -96,7 +96,7 @@ class ProcessTree:
             is_overdue = boot_time_s() >= until_s
             # Parents come first, or a shell whose child has ended would go on to its next line.
             due = pids if is_overdue else pids - signalled
-            for pid in sorted(due, key=lambda it: (it - (self.pid or 0)) % PID_LIMIT):
+            for pid in sorted(due, key=lambda candidate: (candidate - (self.pid or 0)) % PID_LIMIT):
                 try:
                     os.kill(pid, signal.SIGKILL if is_overdue else signal.SIGTERM)
                 except ProcessLookupError:
@@ -126,7 +126,7 @@ def running_pids(tag: str, root_pid: int | None, known: Collection[int] = ()) ->
         return {root_pid} if root_pid is not None else set()
     parents: dict[int, int] = {}
     pids: set[int] = set()
-    for pid in [int(it.name) for it in PROC_DIR.iterdir() if it.name.isdecimal()]:
+    for pid in [int(entry.name) for entry in PROC_DIR.iterdir() if entry.name.isdecimal()]:
         with suppress(OSError):  # the process has exited, or belongs to another user
             state, parent, *_ = (PROC_DIR / f"{pid}/stat").read_bytes().rpartition(b")")[2].split()
             if state not in b"ZX":

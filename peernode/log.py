@@ -128,7 +128,9 @@ class Log:
 
     def _record(self, level: str, name: str, fields: dict[str, str]) -> None:
         chars_max = LINE_CHARS_MAX // (len(fields) or 1)
-        line = LogRecord(self._wall_ms(), level, name, {it: text[:chars_max] for it, text in fields.items()})
+        line = LogRecord(
+            self._wall_ms(), level, name, {field: text[:chars_max] for field, text in fields.items()}
+        )
         self.recent.append(line)
         self.written += 1
         if not _is_writable(self._out):

@@ -99,7 +99,7 @@ def parse_instance(key: bytes, value: bytes) -> tuple[str, Registration] | None:
     try:
         fields = json.loads(value)
         return name, Registration(
-            **{it: fields[it] for it in Registration._fields if it in fields}
+            **{field: fields[field] for field in Registration._fields if field in fields}
         ).validated()
     except (ValueError, TypeError, RecursionError):
         return None
@@ -107,5 +107,9 @@ def parse_instance(key: bytes, value: bytes) -> tuple[str, Registration] | None:
 
 def offered(instances: Iterable[ServiceInstance]) -> list[ServiceInstance]:
     """Return the instances that should receive requests: those that pass, and each address and port only once."""
-    passing = (it for it in instances if it["state"] == "passing")
-    return list({(it["service"], it["address"], it["port"]): it for it in passing}.values())
+    passing = (instance for instance in instances if instance["state"] == "passing")
+    return list(
+        {
+            (instance["service"], instance["address"], instance["port"]): instance for instance in passing
+        }.values()
+    )

@@ -153,7 +153,9 @@ class NodeQueries:
         """The members that have not left, and whose version is too old for the purged deletes that they missed."""
         members = filter(None, map(self.members.get, self._components.sync_sender.outdated_peers))
         return [
-            it for it in members if it.state is not MemberState.LEFT and it.record.protocol_max < FLOORS_SINCE
+            member
+            for member in members
+            if member.state is not MemberState.LEFT and member.record.protocol_max < FLOORS_SINCE
         ]
 
     def cloned_nodes(self, now: Instant) -> list[NodeId]:
@@ -391,8 +393,8 @@ class NodeQueries:
         """Return whether an unfinished sync has changed a keyspace, in the root store or in a local shard replica."""
         if self._components.uplink is not None:
             return self._components.uplink.is_half_synced(keyspace)
-        shards = (it.components for it in self._components.sharding.replicas.replicas.values())
-        return any(it.sync_receiver.half_syncs.includes(keyspace) for it in (self._components, *shards))
+        shards = (replica.components for replica in self._components.sharding.replicas.replicas.values())
+        return any(store.sync_receiver.half_syncs.includes(keyspace) for store in (self._components, *shards))
 
     def is_keyspace_used(self, name: str) -> bool:
         """Return whether a keyspace was created or written to, as far as this node knows."""
@@ -432,9 +434,9 @@ class NodeQueries:
         """
         entry = self.root_store.newest(SYSTEM_KEYSPACE, keyspace.key)
         overlay = self._components.membership.dialer.overlay
-        peers = [it for it in self._components.membership.table.remaining() if overlay.is_neighbor(it)]
+        peers = [node for node in self._components.membership.table.remaining() if overlay.is_neighbor(node)]
         has_acked = self.root_store.has_acked
-        return entry is not None and 2 * sum(not has_acked(it, entry) for it in peers) <= 1 + len(peers)
+        return entry is not None and 2 * sum(not has_acked(peer, entry) for peer in peers) <= 1 + len(peers)
 
     # Primaries
 

@@ -216,7 +216,7 @@ def list_all(api: Api, _: KeyspaceList, respond: Responder[list[Keyspace]]) -> N
     def read() -> None:
         definitions = [*api.node.keyspaces(), *api.store.queries.implicit_keyspaces(api.now())]
         if (leaf := LEAF_RULES.get(api)) is not None:
-            definitions = [it for it in definitions if leaf.holds_part_of(it.name)]
+            definitions = [definition for definition in definitions if leaf.holds_part_of(definition.name)]
         respond(
             [keyspace_view(api, definition) for definition in sorted(definitions, key=lambda one: one.name)]
         )

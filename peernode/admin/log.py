@@ -63,7 +63,7 @@ def read_log_page(api: Api, after: str | None, last: int) -> LogPage:
                 "at_ms": at_ms + correction_ms,
                 "level": level,
                 "event": event,
-                "fields": {it: escape_non_utf8(text) for it, text in fields.items()},
+                "fields": {name: escape_non_utf8(text) for name, text in fields.items()},
             }
         )
         line_number, chars = line_number + 1, chars + len(str(lines[-1]))

@@ -78,7 +78,7 @@ def revocations(api: Api, params: MembersRevocations, respond: Responder[list[Si
     """Respond with all revocations, or with none if the client's digest shows that it has them all already."""
     known = api.node.revocations
     missing = [] if params.digest == digest_of(known) else known
-    respond([{"statement": it.statement, "signature": it.signature} for it in missing])
+    respond([{"statement": revoked.statement, "signature": revoked.signature} for revoked in missing])
 
 
 def list_all(api: Api, _: NoParams, respond: Responder[list[MemberView]]) -> None:
@@ -90,7 +90,10 @@ def members_view(api: Api) -> list[MemberView]:
     others = sorted(api.node.members.values(), key=lambda member: (member.record.name, member.node))
     rows = [own_view(api), *(member_view(api, member) for member in others)]
     names = live_names(api)
-    seen_ms = {node_text(node): it.last_seen_ms for node, it in api.node.attendance(api.now()).items()}
+    seen_ms = {
+        node_text(node): attendance.last_seen_ms
+        for node, attendance in api.node.attendance(api.now()).items()
+    }
     for row in rows:
         row["last_seen_ms"] = seen_ms.get(row["id"])
         if names[row["name"]] > 1 and row["state"] not in GONE_STATES:
@@ -152,7 +155,9 @@ def roster(api: Api, _: NoParams, respond: Responder[list[RosterMember]]) -> Non
 
 def roster_view(api: Api) -> list[RosterMember]:
     """Describe the members that are present or expected back: this node first, then the others sorted by name."""
-    own, *others = (roster_member(api, node, it) for node, it in api.node.attendance(api.now()).items())
+    own, *others = (
+        roster_member(api, node, attendance) for node, attendance in api.node.attendance(api.now()).items()
+    )
     return [own, *sorted(others, key=lambda member: (member["name"], member["id"]))]
 
 

@@ -363,7 +363,7 @@ def users_of_admitted_clients(api: Api, revocations: list[Revocation]) -> tuple[
 
     The first names the users with a client that keeps its access, and the second those with one that is locked out.
     """
-    bans = [decode(it.statement, type=BanStatement) for it in revocations]
+    bans = [decode(revocation.statement, type=BanStatement) for revocation in revocations]
     listed, kept, locked_out = {client for ban in bans for client in ban.clients}, set[str](), set[str]()
     for ban in bans:
         for client, user in api.node.users.clients_admitted_by(ban.node, ban.name).items():
@@ -378,7 +378,10 @@ def sign(api: Api, revocation: PreparedRevocation, pem: bytes | None) -> list[Re
         return earlier
     if isinstance(key := load_cluster_key(api, pem), RequestError):
         return key
-    return [*earlier, *(Revocation(it, key.sign(DOMAIN + it)) for it in revocation.statements)]
+    return [
+        *earlier,
+        *(Revocation(statement, key.sign(DOMAIN + statement)) for statement in revocation.statements),
+    ]
 
 
 def apply_revocations(
@@ -400,7 +403,11 @@ def apply_revocations(
         outcomes.append(outcome)
         if len(outcomes) < len(revocations):
             return
-        if (failure := next((it for it in outcomes if not isinstance(it, Done)), None)) is not None:
+        if (
+            failure := next(
+                (other_outcome for other_outcome in outcomes if not isinstance(other_outcome, Done)), None
+            )
+        ) is not None:
             on_failure(failure)
         else:
             api.runtime.start_task(confirm)

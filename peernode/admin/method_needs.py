@@ -99,8 +99,8 @@ def _new_keyspace(api: Api, params: KeyspaceCreate) -> Needs:
 
 
 def _transaction(api: Api, params: TxnCommit) -> Needs:
-    writes = [key_need(api, WRITE, it.keyspace, _written_prefix(it)) for it in params.writes]
-    return writes + [key_need(api, READ, it.keyspace, it.key) for it in params.checks]
+    writes = [key_need(api, WRITE, write.keyspace, _written_prefix(write)) for write in params.writes]
+    return writes + [key_need(api, READ, check.keyspace, check.key) for check in params.checks]
 
 
 def _lock(api: Api, params: LockAcquire | LockRelease) -> Needs:

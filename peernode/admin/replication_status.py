@@ -80,14 +80,18 @@ def status(api: Api, params: SyncStatusParams, respond: Responder[SyncStatus]) -
         views, reasons = comparison.peers, comparison.reasons + unsent
         members = [(node, api.node.members[node]) for node in views if node is not None]
         holders = [
-            node for node, it in members if not it.record.witness and views[node].get("compared", True)
+            node
+            for node, member in members
+            if not member.record.witness and views[node].get("compared", True)
         ]
 
         # The peers are asked after the lag was read, so their reports cover every write that it credits them with.
         def respond_with(reports: dict[NodeId, TransferReport]) -> None:
             for node in holders if has_blobs else ():
                 add_transfers(views[node], reports.get(node))
-            lacks_blobs = own.is_receiving or any(it.get("pending_blobs", 0) != 0 for it in views.values())
+            lacks_blobs = own.is_receiving or any(
+                peer.get("pending_blobs", 0) != 0 for peer in views.values()
+            )
             respond(
                 {
                     "in_sync": not (reasons or lacks_blobs),
@@ -154,14 +158,14 @@ def keys(api: Api, params: SyncKeys, respond: Responder[SyncKeysResponse]) -> No
         if page.corrupt:
             return corrupt_row_error(page.corrupt[0])
         records = [
-            key_sync_view(api, params.keyspace, it, held, SCAN_ROWS_MAX // len(page.items))
-            for it in page.items
+            key_sync_view(api, params.keyspace, entry, held, SCAN_ROWS_MAX // len(page.items))
+            for entry in page.items
         ]
         response: SyncKeysResponse = {"items": records, "next": page.next}
         keyspace = api.store.queries.resolve_locally(params.keyspace)
         if isinstance(keyspace, KeyspaceDefinition) and keyspace.policy == LWW:
             entry = api.store.queries.newest(keyspace.id, params.prefix)
-            if entry and entry.value is None and entry.key not in (it.key for it in page.items):
+            if entry and entry.value is None and entry.key not in (entry.key for entry in page.items):
                 response["deleted"] = version_of(api, entry)
         return response
 

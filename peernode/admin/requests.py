@@ -131,7 +131,10 @@ def candidates(api: Api) -> list[Candidate]:
     This node comes last, because the request may restart it.
     """
     roster = api.node.attendance(api.now()).items()
-    members = {node: Candidate(it.entry.name, node, dict(it.entry.tags), is_away=True) for node, it in roster}
+    members = {
+        node: Candidate(attendance.entry.name, node, dict(attendance.entry.tags), is_away=True)
+        for node, attendance in roster
+    }
     for node, member in api.node.members.items():
         if api.node.may_serve(member):
             is_away = member.state is not MemberState.ALIVE
@@ -178,7 +181,11 @@ def select_members(api: Api, params: EventRequest) -> tuple[list[Candidate], lis
         return NOT_HEARD
     # Leaves come first, because a request that restarts a member cuts off its leaves.
     members = [leaf for leaf in leaves if may_receive(api, leaf.node, topic)] + members
-    unasked = [it.name for it in members if it.is_away and not it.may_have(params.tags or {})]
+    unasked = [
+        candidate.name
+        for candidate in members
+        if candidate.is_away and not candidate.may_have(params.tags or {})
+    ]
     members = [member for member in members if member.may_have(params.tags or {})]
     if not members:
         return NO_MATCH

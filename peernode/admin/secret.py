@@ -62,7 +62,7 @@ def retire(api: Api, params: SecretRetire, respond: Responder[RetireResponse]) -
     if isinstance(revocation, RequestError):
         respond(revocation)
         return
-    kept = sorted(kept_nodes(api, secret), key=lambda it: it["name"])
+    kept = sorted(kept_nodes(api, secret), key=lambda node: node["name"])
 
     def on_confirmed(error: RequestError | None) -> None:
         if error is not None and not params.force:
@@ -100,11 +100,11 @@ def check_retirement(api: Api, kept: list[KeptNode], *, force: bool) -> RequestE
 
 def check_joined_before_bans(kept: list[KeptNode]) -> RequestError | None:
     """Return an error if a node that would remain a member may be a banned machine under a new id."""
-    if not (late := [it for it in kept if it["after_ban"]]):
+    if not (late := [node for node in kept if node["after_ban"]]):
         return None
     nodes = "; ".join(
-        f"{it['name']} (id {it['id']}, at {it['address'] or '?'}), after {it['after_ban']} was revoked"
-        for it in late[:NODES_NAMED_MAX]
+        f"{node['name']} (id {node['id']}, at {node['address'] or '?'}), after {node['after_ban']} was revoked"
+        for node in late[:NODES_NAMED_MAX]
     )
     more = f"; and {len(late) - NODES_NAMED_MAX} more" if len(late) > NODES_NAMED_MAX else ""
     return RequestError(
@@ -125,7 +125,7 @@ def find_secret(api: Api, text: str) -> NodeId | RequestError:
             "invalid", f"{text} is a member, not a secret", "to remove a member: peernode revoke"
         )
     known = api.node.bans.live_secrets()
-    matches = [it for it in known if len(text) >= ID_CHARS_MIN and node_text(it).startswith(text)]
+    matches = [node for node in known if len(text) >= ID_CHARS_MIN and node_text(node).startswith(text)]
     if len(matches) == 1:
         return matches[0]
     in_use = f"; in use: {', '.join(map(node_text, known))}" if known else ""
@@ -138,8 +138,8 @@ def find_secret(api: Api, text: str) -> NodeId | RequestError:
 
 def check_all_reachable(api: Api) -> RequestError | None:
     """Return an error if a member is unreachable, because nodes that only it has met would lose their membership."""
-    absent = (it for it in api.node.members.values() if it.state is not MemberState.ALIVE)
-    names = sorted(api.node.label_of(it.node) for it in absent if api.node.may_serve(it))
+    absent = (member for member in api.node.members.values() if member.state is not MemberState.ALIVE)
+    names = sorted(api.node.label_of(member.node) for member in absent if api.node.may_serve(member))
     if not names:
         return None
     return RequestError(

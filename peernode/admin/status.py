@@ -69,7 +69,7 @@ def status(api: Api, _: NoParams, respond: Responder[Status]) -> None:
         "user_keys": user_key_count(api),
         "digest": f"{api.store.queries.content.content_digest:032x}",
         "shard_replicas": len(replicas),
-        "shard_keys": sum(key_count(api, it) for it in replicas),
+        "shard_keys": sum(key_count(api, replica) for replica in replicas),
         "markers": api.store.queries.tombstones,
         "rolls": api.store.queries.manifests_sent,
         "written_anew": api.store.queries.resurrected_count,
@@ -90,7 +90,9 @@ def status(api: Api, _: NoParams, respond: Responder[Status]) -> None:
         "memory_bytes": resident_bytes(),
         "memory_target_bytes": api.runtime.memory.target_bytes,
         "refused": {fault.value: count for fault, count in node.close_counts.items()},
-        "refusing_seeds": {seed: it.detail for seed, it in api.runtime.links.dialer.refusing_seeds.items()},
+        "refusing_seeds": {
+            seed: failure.detail for seed, failure in api.runtime.links.dialer.refusing_seeds.items()
+        },
         "completeness": completeness,
         "first_sync": first_sync,
     }
@@ -129,7 +131,7 @@ def clock_view(api: Api) -> Clock:
 
 
 def health(api: Api, _: NoParams, respond: Responder[Health], sink: NotificationSink) -> None:
-    reasons = [visible_finding(sink.login, it)["text"] for it in health_findings(api)]
+    reasons = [visible_finding(sink.login, finding)["text"] for finding in health_findings(api)]
     response: Health = {"healthy": not reasons, "reasons": reasons}
     if (silent_ms := CLAIMS.get(api).uplink_silent_ms()) is not None:
         response["member_silent_ms"] = silent_ms

@@ -117,8 +117,10 @@ def incomplete_listing_error(listing: str, reason: str, next_step: str) -> Reque
 
 def seen(api: Api, _: NoParams, respond: Responder[StoreSeenResponse]) -> None:
     """Acknowledge the current reports of lost or corrupt data, and of stopped `files`, `sql` and `reply` commands."""
-    problems = [it.text for it in store_problems(api)]
-    problems += (f"`{it.command}` has stopped" for it in EXPECTED_BRIDGES.get(api).dismiss(lambda _: True))
+    problems = [problem.text for problem in store_problems(api)]
+    problems += (
+        f"`{identity.command}` has stopped" for identity in EXPECTED_BRIDGES.get(api).dismiss(lambda _: True)
+    )
     problems += (file.problem for file in LOST_COMMITS.get(api).acknowledge())
     api.runtime.losses.acknowledge()
     api.runtime.disk.report()
@@ -134,7 +136,7 @@ class StoreProblem(NamedTuple):
 
 def store_problems(api: Api) -> list[StoreProblem]:
     """Return the reports of lost or corrupt data that the operator has not acknowledged."""
-    problems = [StoreProblem(it.line, is_public=True) for it in api.runtime.losses.incidents]
+    problems = [StoreProblem(incident.line, is_public=True) for incident in api.runtime.losses.incidents]
     if error := api.node.root_store.vanished_rows_error:
         text = f"{error.message}; they are restored once it has compared with an up-to-date member"
         problems.append(StoreProblem(text, is_public=True))

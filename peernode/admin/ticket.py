@@ -210,7 +210,7 @@ def revoke(
 
     def on_outcome(outcome: Outcome) -> None:
         rows = (row for row in api.node.tickets if row.ticket_id == ticket_id)
-        if admitted := [node_text(it) for row in rows for it in api.node.admitted_clients(row)]:
+        if admitted := [node_text(node) for row in rows for node in api.node.admitted_clients(row)]:
             response["admitted"] = admitted
         respond(response if isinstance(outcome, Done | AccessChanged) else outcome)
 

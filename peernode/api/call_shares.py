@@ -124,7 +124,7 @@ def wait_for_heads(
 ) -> None:
     """Respond once the store of `api` has the writes up to `heads`. The wait counts against the share of `user`."""
     CALL_SHARES.get(api).hold(
-        TOKEN_WAITS, user, lambda it: api.dispatch(WaitForHeads(it, heads, for_write=for_write)), respond
+        TOKEN_WAITS, user, lambda ref: api.dispatch(WaitForHeads(ref, heads, for_write=for_write)), respond
     )
 
 

@@ -68,9 +68,9 @@ def find_voter_losses(api: Api) -> Iterator[VoterLoss]:
         if lost_names:
             with_store = [voter for voter in voters if api.node.store_id_of(voter.node) == voter.store]
             alive = [
-                it
-                for it in with_store
-                if it.node not in members or members[it.node].state is MemberState.ALIVE
+                voter
+                for voter in with_store
+                if voter.node not in members or members[voter.node].state is MemberState.ALIVE
             ]
             if len(alive) < majority(len(voters)):
                 yield VoterLoss(keyspace.name, lost_names, is_quorum_lost=True)

@@ -27,7 +27,7 @@ def kind_of(finding: NodeFinding) -> FindingKind:
 def reported_findings(reasons: list[str], kinds: list[FindingKind] | None) -> list[NodeFinding]:
     """Return the findings in a member's `figures`, without remedies. Raises `ValueError` if the lengths differ."""
     if kinds is None:
-        kinds = [legacy_kind(it) for it in reasons]
+        kinds = [legacy_kind(reason) for reason in reasons]
     return [
         {**kind, "text": text, "mend": "", "level": "problem"}
         for text, kind in zip(reasons, kinds, strict=True)

@@ -29,7 +29,7 @@ It returns False without queuing if the send buffer is full, unless `always` is 
 
 def is_large(params: dict[str, Any]) -> bool:
     """Whether a notification carries a large event, or many bytes of keys and values."""
-    changes = (len(it["key"]) + len(it.get("value") or b"") for it in params.get("events", ()))
+    changes = (len(event["key"]) + len(event.get("value") or b"") for event in params.get("events", ()))
     return len(params.get("data", b"")) + sum(changes) > SMALL_MESSAGE_BYTES
 
 

@@ -50,7 +50,9 @@ class MountFinder:
             self._complete_due_s = now_s + COMPLETE_SEARCH_S
         else:
             pids = [pid for pid in pids if now_s < self._first_seen_s[pid] + STARTING_S]
-        self._mounts = [it for pid, table in _mount_tables(pids) for it in _mounts_in(table, pid, self._file)]
+        self._mounts = [
+            mount for pid, table in _mount_tables(pids) for mount in _mounts_in(table, pid, self._file)
+        ]
         return self._mounts
 
 
@@ -88,4 +90,4 @@ def _is_mount_of(file: Path, mount: FileMount, device: str, source: str) -> bool
 
 
 def _unescaped(field: str) -> str:
-    return ESCAPE.sub(lambda it: chr(int(it[1], 8)), field)
+    return ESCAPE.sub(lambda match: chr(int(match[1], 8)), field)

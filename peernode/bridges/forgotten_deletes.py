@@ -96,8 +96,11 @@ def horizon_ms_of(stored: StoredVersions) -> int:
     `stored` has the versions of the horizon's key. Each value is capped at the time when it was written, because a
     valid horizon cannot be later.
     """
-    contexts = ((it.at_ms, stored.sibling_contexts.get(it.change, stored.context)) for it in stored.versions)
-    return max((min(at_ms, stored_ms_of(it, at_ms)) for at_ms, it in contexts), default=0)
+    contexts = (
+        (version.at_ms, stored.sibling_contexts.get(version.change, stored.context))
+        for version in stored.versions
+    )
+    return max((min(at_ms, stored_ms_of(context, at_ms)) for at_ms, context in contexts), default=0)
 
 
 class ForgottenDeletes:
@@ -141,8 +144,11 @@ class ForgottenDeletes:
         if len(current := stored.current) < 2:
             return set()
         times_ms = [
-            (KnownVersion(it, stored.sibling_contexts[it.change], is_delete=False).stored_ms, it.history.root)
-            for it in current
+            (
+                KnownVersion(version, stored.sibling_contexts[version.change], is_delete=False).stored_ms,
+                version.history.root,
+            )
+            for version in current
         ]
         first_ms, first_root = min(times_ms)
         roots = {root for _, root in times_ms if root != first_root}
@@ -172,18 +178,21 @@ class ForgottenDeletes:
         `unknown` has the keys of local files or rows that have no known version, and may be old copies. Raises a
         retryable PeernodeError if a missing version, or the horizon that explains it, may be on its way.
         """
-        lost = {key: it for key, it in known.items() if stored[key].has_lost(*it.version[:2])}
+        lost = {key: version for key, version in known.items() if stored[key].has_lost(*version.version[:2])}
         absent = [key for key in unknown if not stored[key].versions]
         conflicts = [
             key
-            for key, it in stored.items()
-            if len(it.current) > 1 and not (key in known and known[key].context == it.context)
+            for key, stored_versions in stored.items()
+            if len(stored_versions.current) > 1
+            and not (key in known and known[key].context == stored_versions.context)
         ]
         if not (lost or absent or conflicts):
             return stored
         self.refresh()
-        missing = {key: it for key, it in lost.items() if _lacks(stored[key], it)}
-        old = {key: it for key, it in missing.items() if it.is_delete and self._is_old(it)}
+        missing = {key: version for key, version in lost.items() if _lacks(stored[key], version)}
+        old = {
+            key: version for key, version in missing.items() if version.is_delete and self._is_old(version)
+        }
         suspects = {*(lost.keys() - old.keys()), *absent, *conflicts}
         if suspects and is_half_synced(self._node, self._keyspace):
             doubts = dict.fromkeys(suspects, HALF_SYNCED)
@@ -199,8 +208,8 @@ class ForgottenDeletes:
             self._require_unchanged(stored, missing, conflicts, old.keys() - missing.keys())
         return (
             stored
-            | {key: self._with_delete(stored[key], it) for key, it in old.items()}
-            | {key: stored[key]._replace(doubt=it) for key, it in doubts.items()}
+            | {key: self._with_delete(stored[key], version) for key, version in old.items()}
+            | {key: stored[key]._replace(doubt=doubt) for key, doubt in doubts.items()}
         )
 
     def _is_old(self, known: KnownVersion) -> bool:
@@ -219,8 +228,12 @@ class ForgottenDeletes:
         its disk. A version that is `lost` but not `missing` has left an ancestor behind, whose own removal may not
         have arrived yet.
         """
-        old = {key: it for key, it in missing.items() if self._is_old(it)}
-        keys = [key for key, it in lost.items() if it.conflict or (it.context and not it.is_delete)]
+        old = {key: version for key, version in missing.items() if self._is_old(version)}
+        keys = [
+            key
+            for key, version in lost.items()
+            if version.conflict or (version.context and not version.is_delete)
+        ]
         prefix = self._store.prefix
         responses = self._node.call_many(
             ("kv.get", {"key": prefix + key, "keyspace": self._keyspace, "sibling": lost[key].own_context})
@@ -238,7 +251,9 @@ class ForgottenDeletes:
                     key in missing
                     and key not in old
                     and details.get("received")
-                    and any(it.history.root != known.version.history.root for it in stored[key].versions)
+                    and any(
+                        version.history.root != known.version.history.root for version in stored[key].versions
+                    )
                     and known.stored_ms <= self.possible_horizon_ms()
                 ):
                     doubts[key] = UNEXPLAINED
@@ -259,9 +274,11 @@ class ForgottenDeletes:
         """
         now = self._store.read({*missing, *conflicts, *overruled})
         has_moved_on = any(now[key].context != stored[key].context for key in overruled)
-        if has_moved_on or not all(_lacks(now[key], it) for key, it in missing.items()):
+        if has_moved_on or not all(_lacks(now[key], version) for key, version in missing.items()):
             raise PeernodeError("this node has just received a version that it lacked", retryable=True)
-        if not all(it.change in now[key].changes for key in conflicts for it in stored[key].current):
+        if not all(
+            version.change in now[key].changes for key in conflicts for version in stored[key].current
+        ):
             raise PeernodeError("this node has just removed a version that was deleted", retryable=True)
 
     def _with_delete(self, stored: StoredVersions, deleted: KnownVersion) -> StoredVersions:
@@ -269,7 +286,7 @@ class ForgottenDeletes:
             ItemVersion(FORGOTTEN_CHANGE, (), self.horizon_ms, "", self._delete_body),
         )
         changes = deleted.version.change, *deleted.previous
-        successors = tuple(it._replace(past=(*it.past, *changes)) for it in versions)
+        successors = tuple(version._replace(past=(*version.past, *changes)) for version in versions)
         return stored._replace(versions=successors, is_forgotten=True)
 
     def select(self, deletes: Iterable[tuple[int, bytes]], *, is_read_only: bool = False) -> list[bytes]:
@@ -287,20 +304,24 @@ class ForgottenDeletes:
         """Remove selected deletes from the keyspace. Return the keys whose records are no longer needed."""
         stored = self._store.read(deletes)
         current = {
-            key: it
-            for key, it in deletes.items()
-            if self.may_remove and stored[key].context == it.context and STORE_VERSION.fullmatch(it.context)
+            key: version
+            for key, version in deletes.items()
+            if self.may_remove
+            and stored[key].context == version.context
+            and STORE_VERSION.fullmatch(version.context)
         }
         gone = [
-            key for key, it in deletes.items() if not stored[key].context and it.stored_ms <= self.horizon_ms
+            key
+            for key, version in deletes.items()
+            if not stored[key].context and version.stored_ms <= self.horizon_ms
         ]
         if not (self.may_remove and (current or gone)):
             return gone
-        if not self._write_horizon(max((it.stored_ms for it in current.values()), default=0)):
+        if not self._write_horizon(max((version.stored_ms for version in current.values()), default=0)):
             return []
         responses = self._node.call_many(
-            ("kv.delete", {"key": key, "keyspace": self._keyspace, "if_version": it.context})
-            for key, it in current.items()
+            ("kv.delete", {"key": key, "keyspace": self._keyspace, "if_version": version.context})
+            for key, version in current.items()
         )
         for key, response in zip(current, responses, strict=True):
             if not isinstance(response, PeernodeError):
@@ -330,6 +351,6 @@ def _lacks(stored: StoredVersions, known: KnownVersion) -> bool:
     count as an ancestor here, because a delete of the winner need not have superseded it.
     """
     version, losers = known.version, known.conflict.losers if known.conflict else ()
-    has_loser = any(it.change in losers for it in stored.versions)
+    has_loser = any(version.change in losers for version in stored.versions)
     has_ancestor = stored.versions and not has_loser and stored.is_before(version.change, version.past)
     return not has_ancestor and stored.has_lost(version.change, version.past)

@@ -148,7 +148,7 @@ class Bridge:
         self._role = RECEIVES if is_read_only else role
         self._place = location if location.startswith("/") else without_passwords(location)
         names = {"kind": kind, "place": self._place, "keyspace": keyspace, "role": self._role}
-        self.state = StateReporter(node, {name: shortened(it) for name, it in names.items()}, self.wake)
+        self.state = StateReporter(node, {name: shortened(text) for name, text in names.items()}, self.wake)
         identity = None
         while identity is None:
             with self.tolerating():
@@ -352,7 +352,7 @@ class Bridge:
     def _is_partly_granted(self) -> bool:
         """Return whether this leaf holds the keyspace with less than the right to write all of it."""
         grants, scope = self.node.status()["leaf"]["grants"], f" --keyspace {shlex.quote(self.keyspace)} "
-        return any(scope in f"{it} " for it in grants) and f"write{scope.rstrip()}" not in grants
+        return any(scope in f"{grant} " for grant in grants) and f"write{scope.rstrip()}" not in grants
 
     def claim_default_keyspace(self, *resources: str) -> None:
         """Reserve `resources`, such as tables, of the default keyspace for this directory or database.
@@ -363,8 +363,8 @@ class Bridge:
         """
         directory = daemon_registry.home() / ".bridges"
         links = {
-            directory / _short_hash(self.cluster_id, self.name, self.keyspace, it.lower()): it
-            for it in resources
+            directory / _short_hash(self.cluster_id, self.name, self.keyspace, resource.lower()): resource
+            for resource in resources
         }
         for link, resource in links.items():
             other = os.readlink(link) if os.path.islink(link) else self.location  # noqa: PTH114, PTH115
@@ -413,7 +413,7 @@ class Bridge:
         if not self.may_report:
             return
         messages = (*self._retry_problem(), *self._warnings.values(), *self._report.get("problems", ()))
-        problems = [shortened(it) for it in messages if it][:BRIDGE_PROBLEMS_MAX]
+        problems = [shortened(message) for message in messages if message][:BRIDGE_PROBLEMS_MAX]
         self._send_heartbeat(problems)
         value = json.dumps({**self._report, "problems": problems}).encode()
         if not self._report:
@@ -450,7 +450,7 @@ def survey_reports(node: Client, kind: str) -> tuple[list[Report], list[str]]:
             reports.append(report)
         elif doubt := unreadable_report_doubt(item.key):
             doubts.append(doubt)
-    reports.sort(key=lambda it: (it["keyspace"], it["node"], it["place"]))
+    reports.sort(key=lambda report: (report["keyspace"], report["node"], report["place"]))
     return reports, doubts[:BRIDGE_PROBLEMS_MAX]
 
 
@@ -461,7 +461,7 @@ def request_reports(node: Client, kind: str, topic: str, data: bytes = b"") -> l
     """
     timeout_s, node.timeout_s = node.timeout_s, min(node.timeout_s, RESPONSE_TIMEOUT_S)
     try:
-        return decode_replies(kind, ((it.origin, it.data) for it in node.request(topic, data)))
+        return decode_replies(kind, ((reply.origin, reply.data) for reply in node.request(topic, data)))
     except PeernodeError as error:
         if error.code not in ("timeout", "not_found"):
             raise

@@ -49,7 +49,9 @@ class RefusedWrites:
         node, prefix = self._bridge.node, self._prefix
         with suppress(NotAllowed):  # the bridge's user leaves them to the operator
             refused = node.scan(prefix, keyspace=REFUSED_KEYSPACE, damaged=[])
-            items = (it._replace(key=it.key.removeprefix(prefix)) for it in refused if it.key != prefix)
+            items = (
+                item._replace(key=item.key.removeprefix(prefix)) for item in refused if item.key != prefix
+            )
             while batch := list(islice(items, BRIDGE_BATCH_KEYS_MAX)):
                 for item in select(batch):
                     with suppress(Conflict, NotFound):

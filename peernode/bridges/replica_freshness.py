@@ -130,8 +130,10 @@ def keys_only_here(node: Client, keyspace: str) -> int:
         page: dict[str, Any] = {"next": None}
         while True:
             page = node.call("sync.keys", keyspace=keyspace, after=page["next"])
-            lacking = (it for it in page["items"] if not it.get("holders") and it["state"] != "synced")
-            yield from ((it["key"], it["version"]) for it in lacking)
+            lacking = (
+                item for item in page["items"] if not item.get("holders") and item["state"] != "synced"
+            )
+            yield from ((item["key"], item["version"]) for item in lacking)
             if page["next"] is None:
                 return
 

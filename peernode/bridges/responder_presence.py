@@ -37,7 +37,7 @@ def expected_responder(node: Client, connect: Callable[[], Client], topic: str) 
         return
     presence = ResponderPresence(connect, shortened(topic))
     (thread := threading.Thread(target=presence.run, daemon=True)).start()
-    fatal = [it for it in TERMINATION_SIGNALS if signal.getsignal(it) is signal.SIG_DFL]
+    fatal = [signals for signals in TERMINATION_SIGNALS if signal.getsignal(signals) is signal.SIG_DFL]
 
     def end() -> None:
         for signum in fatal:

@@ -57,7 +57,9 @@ class SavedVersion(NamedTuple):
         no version vector, so no bridge can conclude that it lacks the version which that bridge still has.
         """
         parents = (*stored.versions, self.version)
-        past = nearest_ancestors((it.change for it in parents), *(it.past for it in parents))
+        past = nearest_ancestors(
+            (version.change for version in parents), *(version.past for version in parents)
+        )
         body = self._row_body(stored) if self.table else self._path_body(now_ms)
         version = ItemVersion(os.urandom(ID_BYTES), past, now_ms, node, body)
         return version.as_edit_of(f"restore on {node}", *stored.versions, now_ms=now_ms)
@@ -73,7 +75,7 @@ class SavedVersion(NamedTuple):
             return saved._replace(resolves=())
         winner, losers, is_open = row_versions.resolve_siblings(stored)
         row, policy, _ = row_versions.body_of(winner)
-        resolves = tuple(it.change for it in (winner, *losers) if is_open)
+        resolves = tuple(version.change for version in (winner, *losers) if is_open)
         return row_versions.RowBody((row or {}) | (saved.row or {}), policy, resolves)
 
 
@@ -95,8 +97,8 @@ def is_horizon(key: bytes, value: bytes) -> bool:
 
 def winning_value(key: bytes, values: list[bytes]) -> bytes | None:
     """Return the one of several concurrent values that the bridges would choose, or None if no bridge wrote them."""
-    parsed = [it for value in values if (it := parse_saved(key, value))]
-    if len(parsed) < len(values) or len({it.table for it in parsed}) != 1:
+    parsed = [version for value in values if (version := parse_saved(key, value))]
+    if len(parsed) < len(values) or len({version.table for version in parsed}) != 1:
         return None
-    winner = parsed[0].current(StoredVersions(tuple(it.version for it in parsed)))
+    winner = parsed[0].current(StoredVersions(tuple(version.version for version in parsed)))
     return winner.version.packed if winner else None

@@ -359,7 +359,11 @@ def save_without_wal(path: Path) -> Path:
 def saved_copy_path(path: Path) -> Path:
     """Return an unused name of the form `FILE.lost-TIME`."""
     name = f"{path}.lost-{time.strftime('%Y%m%d-%H%M%S')}"
-    return next(saved for it in count(1) if not (saved := Path(f"{name}-{it}" if it > 1 else name)).exists())
+    return next(
+        saved
+        for number in count(1)
+        if not (saved := Path(f"{name}-{number}" if number > 1 else name)).exists()
+    )
 
 
 def copy_file(source: int, target: Path, like: int | None = None) -> None:

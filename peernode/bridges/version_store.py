@@ -82,25 +82,28 @@ class VersionStore:
                     refusals[items[0]["key"]] = self._refusal_text(error, "write")
             elif not (isinstance(error, Conflict) and "key" in error.details):
                 raise
-            single_results = (self._write([it], refusals) for it in items if len(items) > 1)
+            single_results = (self._write([item], refusals) for item in items if len(items) > 1)
             return {key: context for result in single_results for key, context in result.items()}
-        return {it["key"]: version for it, version in zip(items, versions, strict=True)}
+        return {item["key"]: version for item, version in zip(items, versions, strict=True)}
 
     def _parse_response(self, key: bytes, response: Any) -> StoredVersions:
         if isinstance(response, NotFound):
             return StoredVersions()
         if isinstance(response, Conflict) and response.context is not None:
             try:
-                values = [it["value"] or self._fetch_sibling(key, it["version"]) for it in response.siblings]
+                values = [
+                    sibling["value"] or self._fetch_sibling(key, sibling["version"])
+                    for sibling in response.siblings
+                ]
             except NotFound:
                 raise PeernodeError(
                     "a key's concurrent versions changed while they were being read", retryable=True
                 ) from None
-            versions = [self.parse(it) for it in values]
+            versions = [self.parse(value) for value in values]
             contexts = {
-                it.change: sibling["version"]
-                for it, sibling in zip(versions, response.siblings, strict=True)
-                if it
+                version.change: sibling["version"]
+                for version, sibling in zip(versions, response.siblings, strict=True)
+                if version
             }
             return StoredVersions(tuple(filter(None, versions)), response.context, sibling_contexts=contexts)
         if isinstance(response, PeernodeError):

@@ -64,12 +64,12 @@ class ItemVersion(NamedTuple):
 
         With `now_ms`, the edit also follows those that `author` has forgotten in a restore.
         """
-        history = merged(it.history for it in parents if it)
+        history = merged(version.history for version in parents if version)
         return self._with_history(history and history.changed_by(author, now_ms))
 
     def with_merged_history(self, siblings: Iterable[ItemVersion]) -> ItemVersion:
         """Return this conflict winner with the merged version vector of `siblings`, which must include it."""
-        return self._with_history(merged(it.history for it in siblings))
+        return self._with_history(merged(version.history for version in siblings))
 
     def _with_history(self, history: EditHistory | None) -> ItemVersion:
         return self._replace(
@@ -124,26 +124,31 @@ class StoredVersions(NamedTuple):
     @property
     def changes(self) -> set[bytes]:
         """The change ids of the stored versions and of the ancestors that they list."""
-        return {change for it in self.versions for change in (it.change, *it.past) if not is_history(change)}
+        return {
+            change
+            for version in self.versions
+            for change in (version.change, *version.past)
+            if not is_history(change)
+        }
 
     def includes(self, version: ItemVersion) -> bool:
         """Whether the store certainly has this version or a successor of it."""
         return version.change in self.changes or any(
-            version.history.precedes(it.history) for it in self.versions
+            version.history.precedes(item_version.history) for item_version in self.versions
         )
 
     def conflict_won_by(self, change: bytes) -> WonConflict | None:
         """Return what a bridge records when it chooses this change among several, without storing that choice."""
         if change not in self.sibling_contexts:
             return None
-        losers = tuple(it for it in self.sibling_contexts if it != change)
+        losers = tuple(context for context in self.sibling_contexts if context != change)
         return WonConflict(self.sibling_contexts[change], losers)
 
     def is_before(self, change: bytes, past: tuple[bytes, ...]) -> bool:
         """Whether the store has only ancestors of this change: it was restored from a backup, or is catching up."""
         history = history_of(change, past)
         return change not in self.changes and all(
-            it.change in past or it.history.precedes(history) for it in self.versions
+            version.change in past or version.history.precedes(history) for version in self.versions
         )
 
     def has_lost(self, change: bytes, past: tuple[bytes, ...]) -> bool:
@@ -155,7 +160,7 @@ class StoredVersions(NamedTuple):
         if not change or change in self.changes:
             return False
         history = history_of(change, past)
-        return all(it.change in past or it.history.lacks(history) for it in self.versions)
+        return all(version.change in past or version.history.lacks(history) for version in self.versions)
 
     def context_after(self, parent: ItemVersion | None, context: str) -> str:
         """Return the context for an edit of `parent`, which was read or written with `context`."""
@@ -177,7 +182,7 @@ def unpack_version(value: bytes) -> ItemVersion | None:
         version = ItemVersion(change, tuple(past), at_ms, node, body)
     except (ValueError, TypeError):
         return None
-    are_ids = all(isinstance(it, bytes) for it in (version.change, *version.past))
+    are_ids = all(isinstance(change, bytes) for change in (version.change, *version.past))
     if not (are_ids and isinstance(at_ms, int) and isinstance(node, str)):
         return None
     if not change or max(len(change), len(node)) > NAME_CHARS_MAX:

@@ -64,15 +64,17 @@ def report_gaps(result: CaughtUp, report: TransferSummary) -> None:
         report.notes.append(f"this node is a leaf: it holds only its local keys, and those granted to {user}")
     if result["missing"]:
         report.extra_fields["missing"] = result["missing"]
-    for it in result["missing"]:
-        if it["state"] == "lost":  # unlike after a rollback, no other directory can be more complete
-            report.notes.append(f"this node has lost data: {one_line(it['reason'])}")
+    for missing in result["missing"]:
+        if missing["state"] == "lost":  # unlike after a rollback, no other directory can be more complete
+            report.notes.append(f"this node has lost data: {one_line(missing['reason'])}")
         else:
-            report.skip(Skipped(it.get("keyspace", "*").encode(), one_line(it["reason"]), is_failure=True))
+            report.skip(
+                Skipped(missing.get("keyspace", "*").encode(), one_line(missing["reason"]), is_failure=True)
+            )
 
 
 def awaited_parts(result: CaughtUp) -> list[MissingData]:
-    return [it for it in result["missing"] if it["state"] in ("behind", "unavailable")]
+    return [missing for missing in result["missing"] if missing["state"] in ("behind", "unavailable")]
 
 
 def describe(missing: list[MissingData]) -> str:

@@ -41,7 +41,8 @@ class CollectionSpool:
             requested_s = time.monotonic()
             page = call(params)
             rows = [
-                (it["name"], it["value"], it.get("expires_ms", 0), it.get("order")) for it in page["members"]
+                (member["name"], member["value"], member.get("expires_ms", 0), member.get("order"))
+                for member in page["members"]
             ]
             self._file.executemany("INSERT INTO member VALUES (?, ?, ?, ?)", rows)
             if page["next"] is None:

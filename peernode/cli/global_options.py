@@ -296,7 +296,9 @@ class InheritingCommand(click.Command):
         if isinstance(self, click.Group):
             commands = sorted(self.commands.items())
             with formatter.section("Commands"):
-                formatter.write_dl([(name, it.get_short_help_str(sys.maxsize)) for name, it in commands])
+                formatter.write_dl(
+                    [(name, command.get_short_help_str(sys.maxsize)) for name, command in commands]
+                )
 
     def format_epilog(self, context: click.Context, formatter: click.HelpFormatter) -> None:
         """End the help with the command's aliases."""

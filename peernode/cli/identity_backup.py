@@ -125,7 +125,7 @@ def add_files(archive: ArchiveWriter, data_dir: Path, database: Path, report: Tr
     if not database.exists():
         hint = "run the command on the node's machine, and in its container if it has one"
         raise PeernodeError(f"the data directory {data_dir} is not visible from here", hint=hint)
-    for name in (*IDENTITY_FILES, *(it for it in OPTIONAL_FILES if (data_dir / it).exists())):
+    for name in (*IDENTITY_FILES, *(name for name in OPTIONAL_FILES if (data_dir / name).exists())):
         archive.add_file(name, data_dir / name)
     keys = "key and cluster.key" if (data_dir / "cluster.key").exists() else "key, but not cluster.key"
     report.notes.append(f"keep the file secret: it has this node's private {keys}")
@@ -142,7 +142,7 @@ def add_files(archive: ArchiveWriter, data_dir: Path, database: Path, report: Tr
 
 
 def verify_rows(reader: StoreReader, report: TransferSummary) -> None:
-    shards = [reader.shard(it.number) for it in read_replicas(reader.connection) if not it.is_dropped]
+    shards = [reader.shard(row.number) for row in read_replicas(reader.connection) if not row.is_dropped]
     for store in (reader, *shards):
         try:
             for _ in store.checksummed_after((-1, b"")):
@@ -238,7 +238,7 @@ def restore_node(context: Context, source: str, data_dir: Path | None) -> int:
 def install(archive: ArchiveReader, data_dir: DataDir) -> list[str]:
     """Move the files of a verified archive into an empty data directory, and return notes for the operator."""
     unpacked = data_dir.path / UNPACKED_DIRECTORY
-    if {it.name for it in data_dir.path.iterdir()} - {"lock", "lost+found", unpacked.name}:
+    if {child.name for child in data_dir.path.iterdir()} - {"lock", "lost+found", unpacked.name}:
         hint = "move that directory away, or choose another with --data-dir"
         raise PeernodeError(f"nothing was restored: {data_dir.path} is not empty", code="conflict", hint=hint)
     shutil.rmtree(unpacked, ignore_errors=True)
@@ -249,7 +249,10 @@ def install(archive: ArchiveReader, data_dir: DataDir) -> list[str]:
         for directory, _, _ in os.walk(unpacked):
             sync_directory(Path(directory))
         # With a certificate but no key, a directory that a crash has left half filled cannot start.
-        rest = {it.name for it in unpacked.iterdir()} - {data_dir.chain_file.name, data_dir.key_file.name}
+        rest = {child.name for child in unpacked.iterdir()} - {
+            data_dir.chain_file.name,
+            data_dir.key_file.name,
+        }
         for name in (data_dir.chain_file.name, *rest - {INCOMPLETE}, data_dir.key_file.name):
             (unpacked / name).rename(data_dir.path / name)
             sync_directory(data_dir.path)

@@ -54,8 +54,8 @@ class ManualRestore:
         The blobs that the items name must have been uploaded.
         """
         for batch in batches(items):
-            saved = {it: parse_saved(it.key, it.value) for it in batch.items}
-            yield from self._restore_others([item for item, it in saved.items() if not it])
+            saved = {item: parse_saved(item.key, item.value) for item in batch.items}
+            yield from self._restore_others([item for item, version in saved.items() if not version])
             yield from self._restore_versions(
                 self._files, {k: v for k, v in saved.items() if v and not v.table}
             )
@@ -67,7 +67,7 @@ class ManualRestore:
         With --overwrite, a key in conflict is written with its context, because a plain write would be refused. A
         bridge's existing horizon key is never replaced, because the horizon must not move back.
         """
-        reads = (("kv.get", {"key": it.key, "keyspace": self._keyspace}) for it in items)
+        reads = (("kv.get", {"key": item.key, "keyspace": self._keyspace}) for item in items)
         for item, response in zip(items, self._node.call_many(reads), strict=True):
             if is_horizon(item.key, item.value) and isinstance(response, dict | Conflict):
                 self.settled += 1
@@ -84,16 +84,18 @@ class ManualRestore:
                 yield item
 
     def _restore_versions(self, store: VersionStore, saved: dict[NewItem, SavedVersion]) -> Iterator[NewItem]:
-        stored = store.read(it.key for it in saved)
-        horizons = self._horizons.read({it.horizon_key for it in saved.values()})
+        stored = store.read(item.key for item in saved)
+        horizons = self._horizons.read({version.horizon_key for version in saved.values()})
         writes: dict[NewItem, VersionWrite] = {}
-        for item, it in saved.items():
-            now = stored[it.key]
-            is_new = not now.context and not self._may_be_forgotten(it, horizons[it.horizon_key])
-            if is_new and (it.is_delete or not self.rolls_back):
+        for item, saved_version in saved.items():
+            now = stored[saved_version.key]
+            is_new = not now.context and not self._may_be_forgotten(
+                saved_version, horizons[saved_version.horizon_key]
+            )
+            if is_new and (saved_version.is_delete or not self.rolls_back):
                 yield item
-            elif version := self._version_to_write(it, now):
-                writes[item] = VersionWrite(it.key, version, now.context)
+            elif version := self._version_to_write(saved_version, now):
+                writes[item] = VersionWrite(saved_version.key, version, now.context)
         written = store.write(writes.values())
         for item in writes:
             if item.key in written:
@@ -102,7 +104,7 @@ class ManualRestore:
                 self._fail(item.key, "it has too many concurrent versions; repeat the restore")
 
     def _may_be_forgotten(self, saved: SavedVersion, horizon: StoredVersions) -> bool:
-        return any(it.at_ms >= (self._made_ms or saved.version.at_ms) for it in horizon.versions)
+        return any(version.at_ms >= (self._made_ms or saved.version.at_ms) for version in horizon.versions)
 
     def _version_to_write(self, saved: SavedVersion, stored: StoredVersions) -> ItemVersion | None:
         """Return the version to write in order to restore `saved`, or None if the key is left unchanged."""
@@ -126,9 +128,11 @@ class ManualRestore:
         return None
 
     def _has_files(self, directory: bytes) -> bool:
-        keys = (it.key for it in self._node.scan(directory + b"/", keyspace=self._keyspace))
+        keys = (item.key for item in self._node.scan(directory + b"/", keyspace=self._keyspace))
         while stored := self._files.read(islice(keys, BRIDGE_BATCH_KEYS_MAX)):
-            if any(not SavedVersion(key, it).is_delete for key in stored for it in stored[key].current):
+            if any(
+                not SavedVersion(key, version).is_delete for key in stored for version in stored[key].current
+            ):
                 return True
         return False
 

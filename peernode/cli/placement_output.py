@@ -26,8 +26,12 @@ def placement_fields(placement: KeyspacePlacement) -> dict[str, object]:
 def idle_member_fields(keyspace: str, placement: KeyspacePlacement) -> dict[str, object]:
     """Explain why members have no replicas, if others have some to spare and nothing else holds the moves up."""
     members = placement["members"]
-    idle = [it["name"] for it in members if it["eligible"] and it["state"] == "alive" and not it["assigned"]]
-    if not idle or placement["state"] != "ok" or all(it["assigned"] <= 1 for it in members):
+    idle = [
+        member["name"]
+        for member in members
+        if member["eligible"] and member["state"] == "alive" and not member["assigned"]
+    ]
+    if not idle or placement["state"] != "ok" or all(member["assigned"] <= 1 for member in members):
         return {}
     return {
         "note": f"no replicas are assigned to {short_list(idle)}: a new member gets its share after 5 minutes, "

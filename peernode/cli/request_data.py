@@ -78,7 +78,9 @@ def invocation(command: list[str], data: bytes) -> tuple[list[str], bytes]:
     before it runs any of it.
     """
     if Path(command[0]).name in SHELLS and all(map(SHELL_FLAGS.fullmatch, command[1:])):
-        return [*(it for it in command if it != "-s"), "-c", 'eval "$(cat || echo "exit $?")"'], plain_script(
-            data
-        )
+        return [
+            *(word for word in command if word != "-s"),
+            "-c",
+            'eval "$(cat || echo "exit $?")"',
+        ], plain_script(data)
     return command, data

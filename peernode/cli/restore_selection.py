@@ -30,7 +30,7 @@ class Selection:
         self._table = prefix.strip().rstrip("/").strip('"').casefold()
         path = relative_path(node, self.keyspace, self._prefix)
         self._paths = {path, *lookalike_keys(path)}
-        self._parents = {it for path in self._paths for it in parents_of(path)}
+        self._parents = {parent for path in self._paths for parent in parents_of(path)}
         self.is_everything = keyspace is None and not prefix
 
     def is_parent(self, path: bytes) -> bool:
@@ -57,7 +57,7 @@ class Selection:
             elif self._matches(line):
                 if name in definitions:
                     yield definitions.pop(name)
-                yield from (it for it in parents if it.keyspace == name)
+                yield from (line for line in parents if line.keyspace == name)
                 yield line
                 parents = []
                 is_found |= not isinstance(line.item, BlobChunk)
@@ -85,7 +85,7 @@ class Selection:
 
     def _no_match_error(self, names: set[str], databases: set[str]) -> PeernodeError:
         if self.keyspace is not None and self.keyspace not in names:
-            listed = [printable(it.encode()) for it in sorted(names)[:NAMES_LISTED_MAX]]
+            listed = [printable(name.encode()) for name in sorted(names)[:NAMES_LISTED_MAX]]
             return NotFound(
                 f"the backup has no keyspace {printable(encoded(self.keyspace))}",
                 hint=f"it has: {', '.join(listed) or 'none'}{', ...' * (len(names) > len(listed))}",
@@ -104,9 +104,13 @@ def relative_path(node: Client, keyspace: str | None, typed: bytes) -> bytes:
     path = posixpath.normpath(typed)
     if path.startswith(b"/"):
         roots = {
-            encoded(it["place"]) for it in survey_reports(node, "files")[0] if it["keyspace"] == keyspace
+            encoded(report["place"])
+            for report in survey_reports(node, "files")[0]
+            if report["keyspace"] == keyspace
         }
-        path = path.removeprefix(max((it for it in roots if is_within(path, [it])), key=len, default=b""))
+        path = path.removeprefix(
+            max((root for root in roots if is_within(path, [root])), key=len, default=b"")
+        )
     return b"" if path == b"." else path.lstrip(b"/")
 
 

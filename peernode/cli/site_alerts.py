@@ -47,12 +47,14 @@ class Alert:
 
         Problems whose texts differ only in numbers count as the same.
         """
-        causes = {re.sub(r"\d+", "#", it): it for it in problems}
-        self.unreported_s = {it: self.unreported_s.get(it, now_s) for it in causes if it not in self.reported}
+        causes = {re.sub(r"\d+", "#", problem): problem for problem in problems}
+        self.unreported_s = {
+            cause: self.unreported_s.get(cause, now_s) for cause in causes if cause not in self.reported
+        }
         if all(now_s < since_s + lasting_s for since_s in self.unreported_s.values()):
             return []
         self.reported += self.unreported_s
-        return [causes[it] for it in self.unreported_s]
+        return [causes[cause] for cause in self.unreported_s]
 
 
 class SiteAlerts:
@@ -71,11 +73,11 @@ class SiteAlerts:
         A site that is failing is reported again when a further cause has lasted, which is then listed first.
         A new site inherits the alert of a vanished one with its name, as when a machine is replaced.
         """
-        by_key = {it["id"] or it["name"]: it for it in sites}
-        for key in [it for it in self._alerts if it not in by_key]:
+        by_key = {member["id"] or member["name"]: member for member in sites}
+        for key in [key for key in self._alerts if key not in by_key]:
             alert = self._alerts.pop(key)
             replacements = (
-                it for it, site in by_key.items() if site["name"] == alert.name and it not in self._alerts
+                key for key, site in by_key.items() if site["name"] == alert.name and key not in self._alerts
             )
             if replacement := next(replacements, None):
                 self._alerts[replacement] = alert
@@ -130,14 +132,16 @@ class Outbox:
         waiting = self._waiting.setdefault(change["name"], [])
         if change["state"] == "problem":
             waiting[:] = (
-                it for it in waiting if it.change["state"] == "problem" and it.change["id"] != change["id"]
+                message
+                for message in waiting
+                if message.change["state"] == "problem" and message.change["id"] != change["id"]
             )
         waiting.append(Message(change, self._first_pause_s))
 
     def flush(self, clock: Callable[[], float] = time.monotonic) -> None:
         """Try to deliver the alerts that are due, new ones first. Return early if the command is slow to fail."""
         began_s = clock()
-        for name, waiting in sorted(self._waiting.items(), key=lambda it: it[1][0].due_s):
+        for name, waiting in sorted(self._waiting.items(), key=lambda waiting: waiting[1][0].due_s):
             while waiting and (message := waiting[0]).due_s <= began_s:
                 if self._deliver(message.change):
                     del waiting[0]
@@ -184,7 +188,9 @@ def poll_sites(context: Context, interval_s: float, start_wait_s: float) -> Iter
         try:
             with context.connect() as node:
                 members, listed_s = member_problems(node), time.monotonic()
-                leaves = [_as_member(it) for it in all_leaves(node, with_expected=True) if not it["replaced"]]
+                leaves = [
+                    _as_member(leaf) for leaf in all_leaves(node, with_expected=True) if not leaf["replaced"]
+                ]
             if not has_answered:
                 report_stage(Stage.RUNNING)
                 context.output.notice("watching; press Ctrl-C to stop")
@@ -197,7 +203,7 @@ def poll_sites(context: Context, interval_s: float, start_wait_s: float) -> Iter
                 failed_s = began_s
                 context.output.notice(f"{error.message}; waiting for the daemon")
             problems = [f"its daemon does not answer: {error.message}"]
-            sites = [_with_problems(it, problems, 0) for it in sites]
+            sites = [_with_problems(member, problems, 0) for member in sites]
             sites[0] = _with_problems(sites[0], problems, round(1000 * (time.monotonic() - failed_s)))
         yield sites
         pause_s = max(interval_s, min(listing_s / POLL_SHARE, POLL_PAUSE_MAX_S, 10 * interval_s))

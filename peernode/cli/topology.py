@@ -41,7 +41,7 @@ class Topology:
         ]
 
     def view(self) -> TopologyView:
-        relays = {it for _, relays in self._paths for it in relays}
+        relays = {relay for _, relays in self._paths for relay in relays}
         return {"behind_nat": self._names(self.sites), "relays": self._names(relays)}
 
     def findings(self) -> Iterator[NodeFinding]:
@@ -68,10 +68,10 @@ class Topology:
         """Report the running members that have no path to each other, of which one is behind NAT."""
         ids = {self._members[node]["name"]: node for node in self._reports}
         pairs = [
-            {node, ids[it["about"]]}
+            {node, ids[finding["about"]]}
             for node, report in self._reports.items()
-            for it in report["concerns"]
-            if it["check"] == "members" and it["about"] in ids
+            for finding in report["concerns"]
+            if finding["check"] == "members" and finding["about"] in ids
         ]
         if apart := {node for pair in pairs if pair & self.sites for node in pair}:
             cause, remedy = self._obstacle(apart)
@@ -80,13 +80,13 @@ class Topology:
 
     def _obstacle(self, apart: set[str]) -> tuple[str, str]:
         """Return why no member relays between these members, and the remedy."""
-        if sum(it["state"] != "dead" for it in self._members.values()) > MESH_MEMBERS_MAX:
+        if sum(member["state"] != "dead" for member in self._members.values()) > MESH_MEMBERS_MAX:
             return (
                 f"a cluster of more than {MESH_MEMBERS_MAX} members has no relays",
                 "connect them with a VPN",
             )
         hubs = self._reports.keys() - self.sites - apart
-        refusing = {it for it in hubs if self._reports[it].get("no_relay")}
+        refusing = {hub for hub in hubs if self._reports[hub].get("no_relay")}
         old_hubs = set(filter(self._is_old, hubs))
         has_relay = bool(hubs - refusing - old_hubs)
         if old := set(filter(self._is_old, apart)) | (set() if has_relay else old_hubs):
@@ -117,7 +117,7 @@ class Topology:
         return node if is_own_machine(host) else host
 
     def _names(self, nodes: Iterable[str]) -> list[str]:
-        return sorted(self._members[it]["name"] for it in nodes)
+        return sorted(self._members[node]["name"] for node in nodes)
 
     def _listed(self, nodes: Iterable[str]) -> str:
         return short_list(self._names(nodes))

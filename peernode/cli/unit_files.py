@@ -125,8 +125,10 @@ def command_of(name: str) -> tuple[tuple[str, ...], str]:
         unit = (DIRECTORY / f"{name}.service").read_bytes().replace(b"%%", b"%")
         pattern = rb"(?ms)^ExecStart=[^\n]*? -m peernode ([^\n]*)$.*^WorkingDirectory=-?([^\n]*)"
         if unit.startswith(HEADER_START) and (found := re.search(pattern, unit)):
-            words = (it.strip(b'"') for it in re.findall(rb'"[^"]*"|\S+', found[1].replace(b"$$", b"$")))
-            plain = (re.sub(rb"\\x([0-9a-f]{2})", lambda code: bytes([int(code[1], 16)]), it) for it in words)
+            words = (word.strip(b'"') for word in re.findall(rb'"[^"]*"|\S+', found[1].replace(b"$$", b"$")))
+            plain = (
+                re.sub(rb"\\x([0-9a-f]{2})", lambda code: bytes([int(code[1], 16)]), word) for word in words
+            )
             return tuple(map(os.fsdecode, plain)), os.fsdecode(found[2])
     return (), "/"
 

@@ -277,7 +277,7 @@ class Upload:
 
     def discard_pending(self) -> None:
         """Ignore the responses that are still outstanding. The end of the `upload` block calls this."""
-        self._calls.discard([it[0] for it in self._puts] + [it[0] for it in self._offers])
+        self._calls.discard([put[0] for put in self._puts] + [offer[0] for offer in self._offers])
 
     def _offer(self, chunks: Iterable[Chunk]) -> int:
         return self._calls.send("blob.offer", handle=self._handle, chunks=pack_chunk_list(chunks))

@@ -57,7 +57,7 @@ def renew_loop(
     if (delay_s := next_renewal_s(lease, None)) is None:
         lost.append(expire_lease(lease, None))
     while delay_s is not None and not any(
-        in_block.acquire(timeout=it) for it in lease_wait_steps(lease, delay_s)
+        in_block.acquire(timeout=step_s) for step_s in lease_wait_steps(lease, delay_s)
     ):
         with renew_lock:
             if not in_block.locked():

@@ -75,7 +75,11 @@ class ResponderState:
                     self._questions[params["request"]] = asked._replace(valid_until_s=until_s)
                 else:
                     self._pop(
-                        next(it[0] for it in self._queues.values() if it[0].request == params["request"])
+                        next(
+                            queue[0]
+                            for queue in self._queues.values()
+                            if queue[0].request == params["request"]
+                        )
                     )
 
     def take(self, now_s: float) -> Event | None:

@@ -90,7 +90,8 @@ def choose(
     if not any(own.host == advertised.host for own in addresses):
         return best if best.rank > AddressRank.LOCAL_ONLY else AddressChoice(advertised.host)
     advertised = max(
-        [advertised, *(choice for choice in found if choice.host == advertised.host)], key=lambda it: it.rank
+        [advertised, *(choice for choice in found if choice.host == advertised.host)],
+        key=lambda choice: choice.rank,
     )
     return best if best.rank > advertised.rank else advertised
 
@@ -107,13 +108,17 @@ def _rank(candidate: AddressChoice, addresses: Sequence[InterfaceAddress], adver
         return AddressChoice(host)
     if own.is_secondary or own.cidr.network.num_addresses == 1:
         same = (
-            it
-            for it in addresses
-            if it.interface_index == own.interface_index
-            and not it.is_secondary
-            and own.cidr.ip in it.cidr.network
+            address
+            for address in addresses
+            if address.interface_index == own.interface_index
+            and not address.is_secondary
+            and own.cidr.ip in address.cidr.network
         )
-        own = max(same, key=lambda it: (it.host == advertised, it.cidr.network.num_addresses), default=own)
+        own = max(
+            same,
+            key=lambda address: (address.host == advertised, address.cidr.network.num_addresses),
+            default=own,
+        )
     if not own.is_external or own.cidr.is_link_local:
         rank = AddressRank.LOCAL_ONLY
     elif own.cidr.version == 6 and rank in (AddressRank.INTERFACE, AddressRank.ROUTE):

@@ -287,18 +287,24 @@ async def join_first(
     count while the issuer is unreachable.
     """
     failures: dict[str, TicketRefused | IssuerUnreachable] = {}
-    granted = await offer(addresses, lambda it: join(ticket, it, key, environment.entropy(16)), failures)
-    refusals: list[TicketRefused] = [it for it in failures.values() if isinstance(it, RefusedByIssuer)]
+    granted = await offer(
+        addresses, lambda address: join(ticket, address, key, environment.entropy(16)), failures
+    )
+    refusals: list[TicketRefused] = [
+        failure for failure in failures.values() if isinstance(failure, RefusedByIssuer)
+    ]
     if granted is None and not refusals:
         others = [address for address, failure in failures.items() if isinstance(failure, NotTheIssuer)]
         granted = await offer(
-            others, lambda it: join(ticket, it, key, environment.entropy(16), any_member=True), failures
+            others,
+            lambda address: join(ticket, address, key, environment.entropy(16), any_member=True),
+            failures,
         )
-        if not any(isinstance(it, IssuerNotReady) for it in failures.values()):
+        if not any(isinstance(failure, IssuerNotReady) for failure in failures.values()):
             members_first = (failures[address] for address in (*others, *failures))
-            refusals = [it for it in failures.values() if isinstance(it, RefusedByHolder)]
+            refusals = [failure for failure in failures.values() if isinstance(failure, RefusedByHolder)]
             if not (may_wait and may_have_missed_issuer(ticket, failures)):
-                refusals += [it for it in members_first if isinstance(it, TicketRefused)]
+                refusals += [failure for failure in members_first if isinstance(failure, TicketRefused)]
     if granted is not None:
         return granted
     if refusals:
@@ -310,8 +316,8 @@ async def join_first(
 
 def may_have_missed_issuer(ticket: Ticket, failures: dict[str, TicketRefused | IssuerUnreachable]) -> bool:
     """Return whether the issuer may be at an address that did not answer. A ticket lists its issuer first."""
-    has_refused = any(isinstance(failures.get(it), TicketRefused) for it in ticket.addresses[:1])
-    return not has_refused and any(isinstance(it, IssuerUnreachable) for it in failures.values())
+    has_refused = any(isinstance(failures.get(address), TicketRefused) for address in ticket.addresses[:1])
+    return not has_refused and any(isinstance(failure, IssuerUnreachable) for failure in failures.values())
 
 
 async def offer(

@@ -156,7 +156,7 @@ def open_http(options: RunOptions, certificate: ServerCertificate | None) -> htt
             with caused_by_option("http_hosts"):
                 raise StartError(f"--http-host: {error}", code=2) from None
     return http.HttpConfig(
-        listener, token, frozenset(it.lower().removesuffix(".") for it in names), certificate
+        listener, token, frozenset(name.lower().removesuffix(".") for name in names), certificate
     )
 
 

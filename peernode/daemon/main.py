@@ -372,7 +372,9 @@ async def ensure_membership(
                 ticket = read_ticket(options.ticket)
             # Machines in separate networks can have the same address. From here, that address reaches only this
             # node.
-            addresses = tuple(it for it in seeds or ticket.addresses if not reaches_listener(it, listens_at))
+            addresses = tuple(
+                seed for seed in seeds or ticket.addresses if not reaches_listener(seed, listens_at)
+            )
             data_dir.save_pending_join(addresses)
             with notice_if_slow(admission_text(addresses)):
                 await join_cluster(data_dir, ticket, addresses, seeds, environment, log, listener)

@@ -99,5 +99,5 @@ async def resolve_seeds(runtime: Runtime, seeds: tuple[str, ...]) -> None:
         await trio.sleep(SEED_LOOKUP_IDLE_S if is_complete else SEED_LOOKUP_S)
         if node.record.is_metered and not node.root_store.completeness.awaits_first_sync:
             with trio.move_on_after(SEED_LOOKUP_METERED_S):
-                while any(it.state is MemberState.ALIVE for it in node.members.values()):
+                while any(member.state is MemberState.ALIVE for member in node.members.values()):
                     await sleep_aligned(SEED_LOOKUP_S)

@@ -61,7 +61,7 @@ def read_page(api: Api, service: str | None, after: bytes | None) -> CatalogPage
     if page.corrupt:
         return corrupt_row_error(page.corrupt[0])
     instances = (instance_view(api, entry) for entry in page.items)
-    return {"instances": [it for it in instances if it is not None], "next": page.next}
+    return {"instances": [instance for instance in instances if instance is not None], "next": page.next}
 
 
 def instance_view(api: Api, entry: Entry) -> ServiceInstance | None:

@@ -120,8 +120,10 @@ class ExpectedBridges:
 
         The reason is "" if it is unknown.
         """
-        running = {it.identity for it in self.running.values()}
-        return {bridge: it.why for bridge, it in self._expected.items() if bridge not in running}
+        running = {connection.identity for connection in self.running.values()}
+        return {
+            bridge: expectation.why for bridge, expectation in self._expected.items() if bridge not in running
+        }
 
     def failing(self, *, counts_loops: bool) -> dict[BridgeIdentity, str]:
         """Return the `files`, `sql` and `reply` commands that have stopped or keep failing, with why each has exited.
@@ -129,7 +131,7 @@ class ExpectedBridges:
         A command that is restarted after a failure stays in the result until it has finished starting, and with
         `counts_loops` for as long as it is in a crash loop. It is thus reported as one lasting problem.
         """
-        started = {it.identity for it in self.running.values() if it.has_started}
+        started = {connection.identity for connection in self.running.values() if connection.has_started}
         stopped, failing = self.stopped(), {}
         for bridge, expectation in self._expected.items():
             failures = self._failures.get(bridge)
@@ -169,7 +171,11 @@ class ExpectedBridges:
         self._remember(bridge, Expectation(why, is_known or has_started))
         sink.call_on_close(BridgeConnection, lambda: self._note_close(sink))
         if has_started and not (before and before.has_started):
-            self.dismiss(lambda it: it.place == bridge.place and not (is_known and self.has_ever_started(it)))
+            self.dismiss(
+                lambda identity: (
+                    identity.place == bridge.place and not (is_known and self.has_ever_started(identity))
+                )
+            )
         self._save()
 
     def note_exit(
@@ -187,8 +193,8 @@ class ExpectedBridges:
         """
         self.running.pop(sink, None)
         if why is None or self._is_second_sender(bridge):
-            self.dismiss(lambda it: it == bridge)
-        elif all(it.identity != bridge for it in self.running.values()):
+            self.dismiss(lambda identity: identity == bridge)
+        elif all(connection.identity != bridge for connection in self.running.values()):
             self._remember(bridge, Expectation(why, self.has_ever_started(bridge), is_excused))
             if is_failure:
                 self._note_failure(bridge, why)
@@ -232,10 +238,10 @@ class ExpectedBridges:
             bridge.kind == "keep"
             and not self.has_ever_started(bridge)
             and any(
-                it.has_started
-                and it.identity.sends
-                and (it.identity.kind, it.identity.place) == ("keep", bridge.place)
-                for it in self.running.values()
+                connection.has_started
+                and connection.identity.sends
+                and (connection.identity.kind, connection.identity.place) == ("keep", bridge.place)
+                for connection in self.running.values()
             )
         )
 
@@ -248,7 +254,7 @@ class ExpectedBridges:
         if self._expected.get(bridge) != expectation:
             self._expected[bridge], self._is_saved = expectation, False
         if len(self._expected) > EXPECTED_BRIDGES_MAX:
-            self._forget(min(self._expected, key=lambda it: it.sends))
+            self._forget(min(self._expected, key=lambda identity: identity.sends))
 
     def _save(self) -> None:
         if not self._is_saved:

@@ -96,4 +96,8 @@ def metered_names(api: Api) -> set[str]:
     Members that are away are included, because they receive the broadcast when they return.
     """
     members = filter(None, map(api.node.member, (*api.node.members, *api.node.forgotten)))
-    return {it.name for it in (api.node.record, *(member.record for member in members)) if it.is_metered}
+    return {
+        record.name
+        for record in (api.node.record, *(member.record for member in members))
+        if record.is_metered
+    }

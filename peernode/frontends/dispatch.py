@@ -181,7 +181,7 @@ def invoke(
     """Run the handler of a request that has passed all checks, through `CALL_SHARES` if the method has shares."""
     if name in METHODS_WITH_SHARES:
         sinks = [sink] if method.takes_sink else []
-        CALL_SHARES.get(api).call(name, sink, lambda it: method.call(api, checked, it, *sinks), respond)
+        CALL_SHARES.get(api).call(name, sink, lambda send: method.call(api, checked, send, *sinks), respond)
     elif method.takes_sink:
         method.call(api, checked, respond, sink)
     else:

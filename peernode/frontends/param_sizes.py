@@ -50,7 +50,9 @@ def texts_in(value: object, name: str) -> Iterator[tuple[str, str]]:
 def text_fields(params_type: type[Params]) -> tuple[str, ...]:
     """Return the attributes of a parameter class that can contain limited text, at any depth."""
     fields = msgspec.structs.fields(params_type)
-    return tuple(it.name for it in fields if it.encode_name not in LONG_TEXTS and has_text(it.type))
+    return tuple(
+        field.name for field in fields if field.encode_name not in LONG_TEXTS and has_text(field.type)
+    )
 
 
 def has_text(annotation: Any) -> bool:

@@ -133,7 +133,10 @@ def list_converters(params_type: type[Params]) -> tuple[tuple[str, Conversion], 
 
 def element_type(annotation: Any) -> Any:
     """Return the element type of a list or tuple annotation, or None for any other annotation."""
-    return next((get_args(it)[0] for it in plain_types(annotation) if get_origin(it) in (list, tuple)), None)
+    return next(
+        (get_args(member)[0] for member in plain_types(annotation) if get_origin(member) in (list, tuple)),
+        None,
+    )
 
 
 def converter_for(annotation: Any) -> Conversion | None:

@@ -192,7 +192,7 @@ class PollLoop(ABC, Generic[C]):
     def _serve_latecomers(self, served: set[int]) -> None:
         """Serve the clients that have become ready during this iteration, so that their writes share its commit."""
         while not self.is_iteration_over() and (
-            late := [it for it in self._readiness.poll(0) if it[0] not in served]
+            late := [event for event in self._readiness.poll(0) if event[0] not in served]
         ):
             served.update(fd for fd, _ in late)
             self._serve_ready(late)

@@ -67,7 +67,9 @@ def load_certificate(
         return previous
     chain, key = parse_chain(cert_file, content[0]), parse_key(key_file, content[1])
     try:
-        context = server_context(b"".join(it.public_bytes(Encoding.PEM) for it in chain), key)
+        context = server_context(
+            b"".join(certificate.public_bytes(Encoding.PEM) for certificate in chain), key
+        )
         try_handshake(context)
     except ssl.SSLError as error:
         if error.reason in MISMATCH_REASONS:
@@ -116,7 +118,11 @@ def parse_chain(path: Path, content: bytes) -> list[x509.Certificate]:
         )
     try:
         chain = [x509.load_pem_x509_certificate(block) for block in dict.fromkeys(blocks)]
-        issued = {it.issuer: it.subject for it in chain if it.issuer != it.subject}
+        issued = {
+            certificate.issuer: certificate.subject
+            for certificate in chain
+            if certificate.issuer != certificate.subject
+        }
     except (ValueError, x509.InvalidVersion):
         raise damaged("--tls-cert", path) from None
 

@@ -106,8 +106,8 @@ class PeerListener:
 
     def _evict_pending(self) -> None:
         while len(self._pending) >= self._pending_max:
-            counts = Counter((it.host, it.has_sent_data) for it in self._pending)
-            oldest = max(self._pending, key=lambda it: counts[it.host, it.has_sent_data])
+            counts = Counter((handshake.host, handshake.has_sent_data) for handshake in self._pending)
+            oldest = max(self._pending, key=lambda handshake: counts[handshake.host, handshake.has_sent_data])
             oldest.scope.cancel()
             del self._pending[oldest]
 

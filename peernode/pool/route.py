@@ -92,7 +92,7 @@ class NodeRouter:
 
     def available_nodes(self) -> set[str]:
         """Return the nodes that are not down and whose circuit breaker is not open."""
-        return {it.node for it in self.states() if it.health != "down" and it.circuit != "open"}
+        return {state.node for state in self.states() if state.health != "down" and state.circuit != "open"}
 
     def are_all_behind(self) -> bool:
         """Return whether nodes are available, and each of them lacks writes that the client has observed."""
@@ -204,7 +204,7 @@ class RoutedCall(Generic[T]):
     @property
     def _can_retry(self) -> bool:
         is_read = METHOD_TABLE.get(self._request.method, MethodSpec()).is_read_only
-        untried = [it for it in self._route.balancer.nodes if it not in self._tried]
+        untried = [node for node in self._route.balancer.nodes if node not in self._tried]
         has_candidate = len(self._tried) < ATTEMPTS_MAX and any(map(self._route.balancer.weight, untried))
         return (is_read or not self._is_sent) and has_candidate
 

@@ -108,7 +108,7 @@ class Balancer(ABC, Generic[N]):
     def ended(self, node: N) -> None:
         """Record that a call to `node` has finished."""
         with self._lock():
-            calls = {it: call for call, it in self.under_way.copy().items()}
+            calls = {other: call for call, other in self.under_way.copy().items()}
             self.under_way.pop(calls.get(node), None)
 
     @abstractmethod

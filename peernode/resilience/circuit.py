@@ -126,17 +126,21 @@ class OpenBlocks:
 
     def enter(self, generation: int, frame: FrameType) -> None:
         block = GuardedBlock(generation, frame)
-        ENTERED.set((*(it for it in ENTERED.get() if it.frame is not None), block))
+        ENTERED.set((*(block for block in ENTERED.get() if block.frame is not None), block))
         self._open.setdefault(frame, []).append(block)
 
     def leave(self, frame: FrameType) -> int | None:
         """Remove the block that is exiting, and return its generation, or None if it was entered before a fork."""
-        blocks = self._open.get(frame) or [it for it in ENTERED.get() if it in self._open.get(it.frame, ())]
+        blocks = self._open.get(frame) or [
+            block for block in ENTERED.get() if block in self._open.get(block.frame, ())
+        ]
         blocks = blocks or next(iter(self._open.values()), [])
         if not blocks:
             return None
         block = blocks[-1]
-        if still_open := [it for it in self._open.pop(block.frame) if it is not block]:
+        if still_open := [
+            guarded_block for guarded_block in self._open.pop(block.frame) if guarded_block is not block
+        ]:
             self._open[block.frame] = still_open
         block.frame = None
         return block.generation
@@ -259,9 +263,9 @@ class CircuitBreaker:
     def _record_outcome(self, generation: int, error: BaseException | None) -> None:
         errors = [] if error is None else list(walk_exceptions(error))
         with self._blocks().lock:
-            if any(isinstance(it, self._failure_types) for it in errors):
+            if any(isinstance(cause, self._failure_types) for cause in errors):
                 self._circuit.record_failure(generation, self._clock())
-            elif all(isinstance(it, Exception) for it in errors):
+            elif all(isinstance(cause, Exception) for cause in errors):
                 self._circuit.record_success(generation)
             else:
                 self._circuit.record_cancellation(generation)

@@ -73,7 +73,7 @@ class ClientMemory:
     async def _enforce(self) -> None:
         """Close the largest connections of the largest client, until the rest is within the budget."""
         self._growth_bytes = 0
-        sizes = {it: it.pinned_bytes + it.buffered_bytes() for it in self.accounts}
+        sizes = {account: account.pinned_bytes + account.buffered_bytes() for account in self.accounts}
         if (excess := sum(sizes.values()) - CLIENT_MEMORY_BYTES_MAX) <= 0:
             return
         totals, connections = Counter[str](), defaultdict[str, list[Account]](list)

@@ -120,7 +120,9 @@ class SlotPool:
         wanted = len(self.known.groups.get(client, ())) + 1
         for group in sorted(self.known.groups.values(), key=len, reverse=True):
             is_own = next(iter(group)).client == client
-            if (is_own or len(group) >= wanted) and (idle := next((it for it in group if it.is_idle), None)):
+            if (is_own or len(group) >= wanted) and (
+                idle := next((slot for slot in group if slot.is_idle), None)
+            ):
                 return idle
             if len(group) > max(wanted, CLIENT_CONNECTIONS_KEPT):
                 return next(reversed(group))
@@ -156,7 +158,7 @@ class ClientPort(SlotPool):
             if not self.anonymous.count:
                 await self.has_anonymous.park()
             await trio.sleep(LOGIN_S / LOGIN_CHECKS)
-            for slot in [it for group in self.anonymous.groups.values() for it in group]:
+            for slot in [slot for group in self.anonymous.groups.values() for slot in group]:
                 slot.login_checks += 1
                 if slot.login_checks > LOGIN_CHECKS and slot.is_anonymous and slot.port is not None:
                     slot.evict()

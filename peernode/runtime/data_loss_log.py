@@ -55,7 +55,7 @@ class DataLossLog:
         description += PEER_RECOVERY_SUFFIX if is_recoverable else ""
         if self._log is not None:
             self._log.warning("store.loss", what=description)
-        if all(it.description != description for it in self.incidents):
+        if all(incident.description != description for incident in self.incidents):
             # A failed start may have recorded it already.
             timestamp = datetime.fromtimestamp(wall_ms / 1000, UTC).strftime("%Y-%m-%dT%H:%M:%SZ")
             incident = Incident(f"{timestamp}: {description}", description, is_rollback, is_recoverable)
@@ -86,25 +86,30 @@ class DataLossLog:
         return on_checked
 
     def retract(self, description: str) -> None:
-        self._save(tuple(it for it in self.incidents if it.description != description))
+        self._save(tuple(incident for incident in self.incidents if incident.description != description))
 
     def acknowledge(self) -> None:
         self._save(())
 
     def on_synced(self) -> None:
         """Clear the incidents whose data can be recovered from peers, now that a sync has completed."""
-        self._save(tuple(it for it in self.incidents if not it.is_recoverable))
+        self._save(tuple(incident for incident in self.incidents if not incident.is_recoverable))
 
     def _save(self, incidents: tuple[Incident, ...]) -> None:
         if incidents == self.incidents:
             return
         self.incidents = incidents
         with suppress(OSError):  # on a full disk, the change lasts only until the daemon exits
-            self._data_dir.save_losses(tuple(it.line for it in incidents), msgspec.json.encode(incidents))
+            self._data_dir.save_losses(
+                tuple(incident.line for incident in incidents), msgspec.json.encode(incidents)
+            )
 
 
 def _load(data_dir: DataDir) -> tuple[Incident, ...]:
     known: dict[str, Incident] = {}
     with suppress(OSError, *DECODE_ERRORS):  # the lines are the evidence, and are reported in any case
-        known = {it.line: it for it in msgspec.json.decode(data_dir.loss_kinds(), type=list[Incident])}
+        known = {
+            incident.line: incident
+            for incident in msgspec.json.decode(data_dir.loss_kinds(), type=list[Incident])
+        }
     return tuple(known.get(line) or Incident(line, *legacy.parse_loss(line)) for line in data_dir.losses())

@@ -28,7 +28,9 @@ class LinkQuality:
     def degraded_paths(self) -> dict[NodeId, str]:
         """Return a description of the problem for each peer whose network path was recently slow or lossy."""
         self._degraded = {
-            peer: it for peer, it in self._degraded.items() if self._now_s() < it[0] + PATH_DEGRADED_S
+            peer: degraded
+            for peer, degraded in self._degraded.items()
+            if self._now_s() < degraded[0] + PATH_DEGRADED_S
         }
         return {peer: reason for peer, (_, reason) in self._degraded.items()}
 

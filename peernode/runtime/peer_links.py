@@ -214,7 +214,9 @@ class PeerLinks:
 
     def _note_host(self, peer: NodeId, host: str) -> None:
         if len(self.last_hosts) >= MEMBERS_MAX:
-            self.last_hosts = {node: it for node, it in self.last_hosts.items() if node in self.node.members}
+            self.last_hosts = {
+                node: last_host for node, last_host in self.last_hosts.items() if node in self.node.members
+            }
         self.last_hosts[peer] = host
 
     def _receive(self, link_id: LinkId, envelopes: tuple[bytes, ...]) -> None:

@@ -51,7 +51,9 @@ def read_secret(path: Path) -> ClusterSecret:
     if (secret := parse_secret(text)) is not None:
         return secret
     text = _normalize(text)
-    reason = next((it for start, it in MISTAKES.items() if text.startswith(start)), "does not hold a secret")
+    reason = next(
+        (mistake for start, mistake in MISTAKES.items() if text.startswith(start)), "does not hold a secret"
+    )
     raise SecretFileError(f"the file {path} {reason if text else 'is empty'}")
 
 

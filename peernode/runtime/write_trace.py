@@ -71,9 +71,9 @@ class WriteTrace:
         others = [row for row in rows if type(row) is not Entry]
         if dropped := [row for row in others if type(row) is DroppedRow]:
             self._record(
-                "dropped", [Entry(it.keyspace, it.key, 0, self._node_id, 0, 0, None) for it in dropped]
+                "dropped", [Entry(row.keyspace, row.key, 0, self._node_id, 0, 0, None) for row in dropped]
             )
-        if shard_rows := [row for it in others if type(it) is ShardRows for row in it.rows]:
+        if shard_rows := [row for staged in others if type(staged) is ShardRows for row in staged.rows]:
             self._record_rows(tuple(shard_rows))
 
     def on_fetched(self, fetched: EntriesFetched) -> None:

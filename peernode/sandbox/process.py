@@ -85,8 +85,14 @@ def defer_signals() -> Iterator[None]:
     """
     received: list[int] = []
     is_main = threading.current_thread() is threading.main_thread()
-    handled = [it for it in INTERRUPTS if is_main and signal.getsignal(it) not in (signal.SIG_IGN, None)]
-    previous_handlers = {it: signal.signal(it, lambda signum, _: received.append(signum)) for it in handled}
+    handled = [
+        signals
+        for signals in INTERRUPTS
+        if is_main and signal.getsignal(signals) not in (signal.SIG_IGN, None)
+    ]
+    previous_handlers = {
+        signals: signal.signal(signals, lambda signum, _: received.append(signum)) for signals in handled
+    }
     try:
         yield
     finally:

@@ -22,9 +22,9 @@ SELECT_KEYS = (
 def read_referrers(reader: StoreReader) -> Iterator[tuple[FullKey, list[BlobRef] | None]]:
     """Yield each referrer that may name blobs with its references, or with None if a row is corrupt."""
     journaled = (
-        (it.keyspace, it.key)
-        for it in reader.overlay.entries_after((-1, b""))
-        if REF_MAGIC in (it.value or b"")
+        (entry.keyspace, entry.key)
+        for entry in reader.overlay.entries_after((-1, b""))
+        if REF_MAGIC in (entry.value or b"")
     )
     previous = None
     for keyspace, key in chain(reader.connection.execute(SELECT_KEYS), journaled):

@@ -111,7 +111,9 @@ class Changes:
             FLOORS_META_KEY in root.metadata or SIBLINGS_GC_FLAG in root.entries.get(SYSTEM_KEYSPACE, ())
         ):
             return True
-        return any(it.keyspace == SYSTEM_KEYSPACE and SIBLINGS_GC_FLAG in it.keys for it in self.blocks)
+        return any(
+            block.keyspace == SYSTEM_KEYSPACE and SIBLINGS_GC_FLAG in block.keys for block in self.blocks
+        )
 
     def add(self, rows: tuple[StoreRow, ...], replica: int = ROOT) -> None:
         """Add staged rows of the store with the number `replica`."""

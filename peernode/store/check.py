@@ -70,7 +70,7 @@ def check(
         check_structure(connection)
         stores = [ROOT]
         if has_shard_tables(connection):
-            stores += [it.number for it in read_replicas(connection) if not it.is_dropped]
+            stores += [row.number for row in read_replicas(connection) if not row.is_dropped]
             if has_orphan_rows(connection):
                 raise CorruptRow("there are rows of a shard replica that the table replica does not list")
         return sum(_check_store(connection, replica) for replica in stores)

@@ -40,7 +40,7 @@ class StoreReader(TableReader):
 
     def all_corrupt_keys(self) -> set[FullKey]:
         """Return the `corrupt_keys` of the root store and of all shard replicas."""
-        return self.corrupt_keys.union(*(it.corrupt_keys for it in self._shared.shards.values()))
+        return self.corrupt_keys.union(*(reader.corrupt_keys for reader in self._shared.shards.values()))
 
     def on_durable(self, changes: Changes, segment: int = 0, *, is_bulk: bool = False) -> None:
         """Make durable changes visible. `segment` is their journal segment, or 0 if they are in the database.

@@ -101,7 +101,7 @@ def rebuild(
             _replay_journal(new, Recovery(new, path, may_lack_id=bool(lost_metadata)))
             if lost_metadata or lost_records:
                 _set_meta(new, ROOT, LOCATION_META_KEY, b"elsewhere")
-            for number in damaged & {it.number for it in read_replicas(new)}:
+            for number in damaged & {row.number for row in read_replicas(new)}:
                 _set_meta(new, number, FIRST_SYNC_META_KEY, FirstSyncCause.COPIED.value)
             if lost_records and (shard_losses or _has_held_replicas(new)):
                 # The node may have forgotten which shards it founded, and must not found them again, empty. Unlike
@@ -121,7 +121,7 @@ def _replay_journal(new: sqlite3.Connection, recovery: Recovery) -> None:
     if not recovery.replayed_count:
         return
     stores = recovery.changes.stores
-    for lost in stores.keys() - {ROOT, *stores[ROOT].replicas, *(it.number for it in read_replicas(new))}:
+    for lost in stores.keys() - {ROOT, *stores[ROOT].replicas, *(row.number for row in read_replicas(new))}:
         del stores[lost]
     for store in stores.values():
         store.metadata.pop(RESUME_META_KEY, None)
@@ -153,11 +153,13 @@ def _copy_shards(
     for replica in replicas:
         write_replica(new, replica)
     losses = [] if is_list_complete else [REPLICAS_LOST]
-    stores = {it.number for it in replicas if not it.is_dropped}
+    stores = {replica.number for replica in replicas if not replica.is_dropped}
     if not stores:
         return losses if rows or _has_held_replicas(new) or _has_shard_entries(old) else [], set()
     damaged = {
-        it for table in PRIMARY_KEYS for it in _copy_checksummed(old, new, SHARD_TABLES, table, stores)
+        number
+        for table in PRIMARY_KEYS
+        for number in _copy_checksummed(old, new, SHARD_TABLES, table, stores)
     }
     EntrySalvager(old, lookup, new, SHARD_TABLES, stores).copy()
     return [*losses, REPLICAS_DAMAGED] if damaged else losses, damaged

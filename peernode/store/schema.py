@@ -305,7 +305,7 @@ def migrate(connection: sqlite3.Connection, path: Path, report: ReportProgress) 
         written = f"{path} was written by peernode {version.decode()} in schema {file_schema}"
         reads = f"this version is {VERSION} and reads up to schema {SCHEMA_MAX}"
         hint = "start the node with that version, or a later one"
-        copies = (path.with_name(f"{path.name}.v{it}") for it in (SCHEMA_MAX, SCHEMA))
+        copies = (path.with_name(f"{path.name}.v{schema}") for schema in (SCHEMA_MAX, SCHEMA))
         if copy := next(filter(Path.exists, copies), None):
             hint += (
                 "; or remove the database's -wal, -shm and journal files, "

@@ -77,9 +77,10 @@ class ChangeWriter:
         for row in root.replicas.values():
             write_replica(self._connection, row)
         self._shards.write(
-            {replica: it for replica, it in changes.stores.items() if replica != ROOT}, is_short_of_space
+            {replica: store_changes for replica, store_changes in changes.stores.items() if replica != ROOT},
+            is_short_of_space,
         )
-        purged = [it.replica for it in changes.purges if purge_replica(self._connection, it)]
+        purged = [purge.replica for purge in changes.purges if purge_replica(self._connection, purge)]
         for replica in purged:
             self._shards.origin_ids.pop(replica, None)
             root.metadata[UNERASED_META_KEY] = b""

@@ -107,7 +107,7 @@ class StoreWriter:
 
     def _open_journal(self) -> Recovery:
         paths = journal_paths(self.path)
-        if any(it.exists() and it.stat().st_size for it in paths):
+        if any(path.exists() and path.stat().st_size for path in paths):
             self._check_before_replay()
         recovery = Recovery(self._connection, self.path)
         self.lacks_counter = self._counter.is_missing and recovery.last_commit > 0

@@ -280,7 +280,7 @@ def has_nodes(name: str | None = None) -> bool:
     """Return whether a daemon has ever run for this user or as the system service, optionally with `name`."""
     homes = [home(), *([] if path_variable("PEERNODE_HOME") else [SYSTEM_HOME])]
     with suppress(OSError):
-        return any(name in (None, lock.parent.name) for it in homes for lock in it.glob("*/*/lock"))
+        return any(name in (None, lock.parent.name) for home in homes for lock in home.glob("*/*/lock"))
     return False
 
 

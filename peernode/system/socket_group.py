@@ -114,7 +114,10 @@ def is_daemon(command: bytes) -> bool:
     """Return whether a command line is Python running `peernode run`, and not a wrapper such as sudo."""
     first, *words = [word.rpartition(b"/")[2] for word in command.split(b"\0")]
     arguments = words[words.index(b"peernode") + 1 :] if b"peernode" in words else []
-    return first.startswith(b"python") and next((it for it in arguments if it[:1] != b"-"), b"") == b"run"
+    return (
+        first.startswith(b"python")
+        and next((argument for argument in arguments if argument[:1] != b"-"), b"") == b"run"
+    )
 
 
 def user_at_port(port: int) -> str | None:

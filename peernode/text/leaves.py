@@ -102,9 +102,9 @@ def leaf_remarks(leaf: Leaf) -> list[str]:
     if leaf.get("replaced"):
         return ["replaced"]
     bridges = [
-        f"{it['command']} {it['place']}: {it['state'] if it['equal'] is None else EQUALITY[it['equal']]}"
-        for it in leaf["bridges"]
+        f"{bridge['command']} {bridge['place']}: {bridge['state'] if bridge['equal'] is None else EQUALITY[bridge['equal']]}"
+        for bridge in leaf["bridges"]
     ]
     problems = leaf.get("site_problems", [CLONED] * leaf["cloned"] + leaf["problems"])  # 0.5 lacks the field
-    remarks = [it for it in problems if it not in (leaf_state(leaf), *bridges)] + bridges
+    remarks = [problem for problem in problems if problem not in (leaf_state(leaf), *bridges)] + bridges
     return remarks + ["and more"] * leaf["truncated"]

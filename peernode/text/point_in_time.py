@@ -87,19 +87,21 @@ def _parse_calendar_time(text: str, now_ms: int) -> int:
         clock, before, after = _clock_of(has_clock), text[: has_clock.start()], text[has_clock.end() :]
         zone, after = _split_zone(after)
         text = f"{before} {after}"
-    words = [it for it in re.split(r"[ ,]+", text) if it not in ("", "at")]
+    words = [word for word in re.split(r"[ ,]+", text) if word not in ("", "at")]
     if not has_clock and words in ([], ["today"], ["yesterday"]):
         raise InvalidTime("has no time of day; use a value such as 24h or 'yesterday 14:05'")
     weekday = _index_of(words[0], WEEKDAYS) if words else None
     words = words[weekday is not None :]
     names = [
-        it for it in words if it.isalpha() and len(it) <= 5 and it != "today" and not _index_of(it, MONTHS)
+        word
+        for word in words
+        if word.isalpha() and len(word) <= 5 and word != "today" and not _index_of(word, MONTHS)
     ]
     name = names[0] if len(names) == 1 and has_clock and zone is None else ""
     now = datetime.fromtimestamp(now_ms / 1000, zone)
-    days = _days_of([it for it in words if it != name], now.date())
+    days = _days_of([word for word in words if word != name], now.date())
     if len(days) > 1:
-        days = [it for it in days if _has_passed(datetime.combine(it, clock, zone), now_ms)]
+        days = [day for day in days if _has_passed(datetime.combine(day, clock, zone), now_ms)]
     if not days or weekday not in (None, days[0].isoweekday()):
         raise InvalidTime(f"does not name one day; {EXAMPLES}")
     moment = datetime.combine(days[0], clock, zone)
@@ -144,7 +146,9 @@ def _split_zone(text: str) -> tuple[timezone | None, str]:
 def _index_of(word: str, names: str) -> int | None:
     """Return the position, from 1, of the name that `word` is or abbreviates."""
     word = word.removesuffix(".")
-    return next((at for at, it in enumerate(names.split(), 1) if len(word) > 2 and it.startswith(word)), None)
+    return next(
+        (at for at, name in enumerate(names.split(), 1) if len(word) > 2 and name.startswith(word)), None
+    )
 
 
 def _days_of(words: list[str], today: date) -> list[date]:
@@ -177,11 +181,11 @@ def _has_passed(moment: datetime, now_ms: int) -> bool:
 def _localized(moment: datetime, zone_name: str) -> datetime:
     """Return the one instant at which local clocks show `moment`, under the abbreviation `zone_name` if any."""
     readings = sorted({moment.replace(fold=fold).astimezone() for fold in (0, 1)})
-    existing = [it for it in readings if it.replace(tzinfo=None) == moment]
-    choices = " or ".join(format_time(_unix_ms(it)) for it in readings)
+    existing = [reading for reading in readings if reading.replace(tzinfo=None) == moment]
+    choices = " or ".join(format_time(_unix_ms(reading)) for reading in readings)
     if not existing:
         raise InvalidTime(f"does not exist here, because the clocks were put forward; use {choices}")
-    named = [it for it in existing if zone_name in ("", (it.tzname() or "").lower())]
+    named = [reading for reading in existing if zone_name in ("", (reading.tzname() or "").lower())]
     if not named:
         raise InvalidTime(
             f"has {zone_name.upper()!r}, which is not this machine's time zone on that day; "

@@ -71,13 +71,16 @@ def _plan_credential(
         return RequestError(
             "conflict", f"this {new.kind} was revoked, and can never be used again", "use a new one"
         )
-    if others := [it.name for it in directory.holders_of(new.id) if it is not user]:
+    if others := [holder.name for holder in directory.holders_of(new.id) if holder is not user]:
         text = f"this {new.kind} already identifies the user {others[0]}"
         return RequestError("conflict", text, f"give each user its own {new.kind}")
     current = user.credentials.get(new.id)
     if current is not None and current.ticket == new.ticket and not current.is_expired(time_ms):
         return directory.find_addition(AccessRow(user.name, credential=current))
-    valid_count = sum(it.kind is new.kind and not it.is_expired(time_ms) for it in user.credentials.values())
+    valid_count = sum(
+        credential.kind is new.kind and not credential.is_expired(time_ms)
+        for credential in user.credentials.values()
+    )
     if new.kind is not CredentialKind.CLIENT and valid_count >= USER_CREDENTIALS_MAX:
         text = f"the user {user.name} has {USER_CREDENTIALS_MAX} valid {new.kind}s, which is the limit"
         if new.kind is CredentialKind.TICKET:  # revoking one would lock out those who have joined with it

@@ -120,7 +120,11 @@ class UserDirectory:
 
     def issue_times(self) -> dict[Validity, int]:
         """Return when each expiring credential that is not revoked was issued, by the clock that set its expiry."""
-        return {it: issued_ms for it, issued_ms in self._issue_times.items() if it.id not in self.revoked}
+        return {
+            validity: issued_ms
+            for validity, issued_ms in self._issue_times.items()
+            if validity.id not in self.revoked
+        }
 
     def shorten(self, expiries: dict[Validity, int]) -> None:
         """Set the corrected expiry times of the credentials that were issued under a fast clock."""
@@ -152,7 +156,7 @@ class UserDirectory:
 
     def credentials_given_to(self, name: str) -> list[UserCredential]:
         """Return the credentials that a user has received since it was added, including revoked ones."""
-        return [it.credential for it in self._current_additions(name).values() if it.credential]
+        return [row.credential for row in self._current_additions(name).values() if row.credential]
 
     def clients_admitted_by(self, node: bytes, name: str) -> dict[bytes, str]:
         """Map the id of each current remote client or leaf that a member has admitted to the name of its user.
@@ -175,17 +179,17 @@ class UserDirectory:
     def effective_additions(self, name: str) -> dict[bytes, AccessRow]:
         """Return the rows, by id, that give a user its existence, its current grants and its current credentials."""
         return {
-            row_id: it
-            for row_id, it in self._current_additions(name).items()
-            if (it.grant is None or it.grant_removals == self.latest_removals(name, it.grant))
-            and (it.credential is None or it.credential.id not in self.revoked)
+            row_id: row
+            for row_id, row in self._current_additions(name).items()
+            if (row.grant is None or row.grant_removals == self.latest_removals(name, row.grant))
+            and (row.credential is None or row.credential.id not in self.revoked)
         }
 
     def find_addition(self, row: AccessRow) -> RowIds:
         """Return the id of a row that adds the same as `row` and follows all known removals, if there is one."""
         wanted = row.grant, self._credential_of(row), self.with_known_removals(row).grant_removals
-        for row_id, it in self._current_additions(row.user).items():
-            if (it.grant, self._credential_of(it), it.grant_removals) == wanted:
+        for row_id, access_row in self._current_additions(row.user).items():
+            if (access_row.grant, self._credential_of(access_row), access_row.grant_removals) == wanted:
                 return (row_id,)
         return ()
 
@@ -221,7 +225,9 @@ class UserDirectory:
         rows = self.effective_additions(name).values()
         if not any(row.grant is None and row.credential is None for row in rows):
             return None
-        grants = (it.grant for it in rows if it.grant)
+        grants = (row.grant for row in rows if row.grant)
         credentials = list(filter(None, map(self._credential_of, rows)))
-        credentials.sort(key=lambda it: (it.expires_ms or inf, it.ticket))  # the longest validity wins
-        return User(name, Rights(grants), {it.id: it for it in credentials})
+        credentials.sort(
+            key=lambda credential: (credential.expires_ms or inf, credential.ticket)
+        )  # the longest validity wins
+        return User(name, Rights(grants), {credential.id: credential for credential in credentials})

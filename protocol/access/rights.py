@@ -85,7 +85,9 @@ class Rights:
             self._levels.setdefault((grant.scope, grant.keyspace), PrefixIndex()).add(
                 grant.prefix, grant.level
             )
-        self._all_keys_level = max((it.level for it in self.grants if it.scope is Scope.ALL_KEYS), default=0)
+        self._all_keys_level = max(
+            (permission.level for permission in self.grants if permission.scope is Scope.ALL_KEYS), default=0
+        )
 
     def allows(self, need: Permission) -> bool:
         if need.scope is Scope.KEYS and need.level <= self._all_keys_level:
@@ -111,4 +113,4 @@ def _shell_word(raw: bytes) -> str:
     text = raw.decode(errors="surrogateescape")
     if text.isprintable():
         return quote(text)
-    return "$'" + "".join(chr(it) if bytes([it]).isalnum() else f"\\x{it:02x}" for it in raw) + "'"
+    return "$'" + "".join(chr(byte) if bytes([byte]).isalnum() else f"\\x{byte:02x}" for byte in raw) + "'"

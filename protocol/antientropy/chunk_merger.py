@@ -180,7 +180,9 @@ class ChunkMerger:
         ):
             # Other sessions could bring back what the manifest removes. They resume afterwards.
             self._scheduler.queue.extendleft(
-                it.queued for it in self._scheduler.running.values() if it is not session
+                pull_session.queued
+                for pull_session in self._scheduler.running.values()
+                if pull_session is not session
             )
             self._scheduler.running.clear()
         else:

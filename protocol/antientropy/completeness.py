@@ -93,7 +93,9 @@ class CompletenessTracker(Component):
     def _reaches_holder(self) -> bool:
         """Return whether a member that holds this store is alive. The store may not have a link to it yet."""
         cluster = self._cluster
-        return any(cluster.is_alive(it) and not cluster.is_witness(it) for it in cluster.remaining_peers())
+        return any(
+            cluster.is_alive(node) and not cluster.is_witness(node) for node in cluster.remaining_peers()
+        )
 
     @property
     def is_waking(self) -> bool:
@@ -183,7 +185,7 @@ class CompletenessTracker(Component):
         if self._uncompared and now_s >= self._started_s + self._behind_s:
             # Gossip may have supplied everything before a failed session is retried.
             announced = self._uncompared & self._sync.peer_heads.keys()
-            self._uncompared -= {it for it in announced if not self._sync.lag(it).behind}
+            self._uncompared -= {node for node in announced if not self._sync.lag(node).behind}
         alone_at_s = self._started_s + self._behind_s
         if self._is_starting and self._started_s < inf:
             self._is_starting = not self._has_compared(is_late=now_s >= alone_at_s)
@@ -193,7 +195,7 @@ class CompletenessTracker(Component):
             alone_at_s if self._is_starting else inf,
             self._sampled_s + self._behind_s if self._sample else inf,
         )
-        self._deadline_s = min((it for it in due_s if it > now_s), default=inf)
+        self._deadline_s = min((deadline_s for deadline_s in due_s if deadline_s > now_s), default=inf)
 
     def _has_compared(self, *, is_late: bool) -> bool:
         """Return whether the store has synced with a peer since it started, or has found none to sync with."""
@@ -205,11 +207,11 @@ class CompletenessTracker(Component):
 
     def _measure_lag(self, now_s: float) -> None:
         age_s = now_s - self._sampled_s
-        if any(self._lacks(*it) for it in self._sample.items()):
+        if any(self._lacks(*sampled) for sampled in self._sample.items()):
             self._is_lagging |= age_s >= self._behind_s
             return
         announced = self._sync.missing_heads.items()
-        self._sample = {origin: it.head for origin, it in announced if self._lacks(origin, it.head)}
+        self._sample = {origin: head.head for origin, head in announced if self._lacks(origin, head.head)}
         self._sampled_s = now_s
         self._is_lagging &= bool(self._sample) and age_s > self._behind_s / 2
 
@@ -222,4 +224,4 @@ class CompletenessTracker(Component):
         )
 
     def _lacks_from_uncompared(self) -> bool:
-        return any(self._sync.lag(it).behind for it in self._uncompared)
+        return any(self._sync.lag(node).behind for node in self._uncompared)

@@ -103,7 +103,7 @@ class DivergenceDetector(Component):
 
         A repaired peer stays listed for a while.
         """
-        return {node: it.repaired_s is not None for node, it in self._divergences.items()}
+        return {node: divergence.repaired_s is not None for node, divergence in self._divergences.items()}
 
     def heartbeat_digests(self) -> DigestPair:
         """Return the digests for the next heartbeat, or `NO_DIGESTS` if they are not comparable now."""

@@ -90,9 +90,9 @@ def batch_fits(replica: Replica, entries: Sequence[Entry]) -> bool:
 
     A batch of tombstones with a skipped timestamp is refused, because the rest of its burst may be in another batch.
     """
-    return all(may_fit(replica.keyspaces, it) and takes_no_space(replica, it) for it in entries) and (
-        all(it.keyspace == SYSTEM_KEYSPACE for it in entries) or not skips_timestamps(entries)
-    )
+    return all(
+        may_fit(replica.keyspaces, entry) and takes_no_space(replica, entry) for entry in entries
+    ) and (all(entry.keyspace == SYSTEM_KEYSPACE for entry in entries) or not skips_timestamps(entries))
 
 
 def may_fit(keyspaces: Keyspaces, entry: Entry) -> bool:
@@ -112,8 +112,8 @@ def skips_timestamps(entries: Sequence[Entry]) -> bool:
 
     This is so if an entry's timestamp has a counter above 0, and no entry has the timestamp just before it.
     """
-    timestamps = {it.hlc for it in entries}
-    return any(_counter_of(it) and it.hlc - 1 not in timestamps for it in entries)
+    timestamps = {entry.hlc for entry in entries}
+    return any(_counter_of(entry) and entry.hlc - 1 not in timestamps for entry in entries)
 
 
 def _counter_of(entry: Entry) -> int:

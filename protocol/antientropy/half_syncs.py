@@ -141,7 +141,7 @@ class HalfSyncs(Component):
             return
         rows = [row for row in merged if row.keyspace == SIBLINGS_KEYSPACE]
         if self._is_filling:
-            rows = [it for row in rows for it in self._withholding().rows_of_key(row)]
+            rows = [entry for row in rows for entry in self._withholding().rows_of_key(row)]
         for row in rows:
             is_beyond_cut = row.seq > self._checkpoints.head_in(session.cut, row.origin)
             if (

@@ -52,7 +52,7 @@ class MissingHeads(dict[Origin, AnnouncedHead]):
 
     @property
     def deadline_s(self) -> float:
-        return min((it.since_s for it in self.values()), default=inf) + self._config.catch_up_s
+        return min((head.since_s for head in self.values()), default=inf) + self._config.catch_up_s
 
     def add(self, origin: Origin, head: int, now_s: float, relay_link: LinkId | None = None) -> None:
         if head > self._versions.checkpoints.head_of(origin) and len(self) < ORIGINS_MAX:

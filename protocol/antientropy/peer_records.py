@@ -109,7 +109,9 @@ class SyncPeers:
     @property
     def compared(self) -> dict[NodeId, int]:
         """The id of the last finished sync with each peer, if that still shows this store to be up to date."""
-        return {node: it.compared_session for node, it in self.by_node.items() if it.compared_session}
+        return {
+            node: state.compared_session for node, state in self.by_node.items() if state.compared_session
+        }
 
     def received_from_stale(self, link: LinkId) -> dict[Origin, int]:
         """Return the version vector of what a link's last sync brought, if its peer has missed purged deletes."""
@@ -135,9 +137,11 @@ class SyncPeers:
         """Return the links, oldest first, to the peers that also lack writes that the session's peer has made."""
         head_of = self._versions.checkpoints.head_of
         backlog = {
-            it: head for it, head in session.cut.items() if it[0] == session.node and head > head_of(it)
+            origin: head
+            for origin, head in session.cut.items()
+            if origin[0] == session.node and head > head_of(origin)
         }
-        if sum(head - head_of(it) for it, head in backlog.items()) > HELD_SEQS_MAX:
+        if sum(head - head_of(origin) for origin, head in backlog.items()) > HELD_SEQS_MAX:
             return []  # each exchange would repeat the entries that a pull cannot list
         return [
             link.id
@@ -145,7 +149,7 @@ class SyncPeers:
             if self.has_compared(link.id)
             and link.id != session.link
             and link.established.version >= HELD_SEQS_SINCE
-            and any(self.heads.head(link.peer, it) < head for it, head in backlog.items())
+            and any(self.heads.head(link.peer, origin) < head for origin, head in backlog.items())
         ]
 
 

@@ -92,9 +92,9 @@ class GapMonitor(Component):
         """Announce the stand-in heads that session tokens name, for gaps that have not shrunk since the last call."""
         stand_ins, head_of = self._replica.stand_ins, self._replica.versions.checkpoints.head_of
         # An older peer would fetch all entries beyond the gap again after each announcement.
-        if min((it.established.version for it in self._links.values()), default=0) >= HELD_SEQS_SINCE:
-            stuck = [it for it, head in self._polled_heads.items() if head == head_of(it)]
-            stand_ins.announce(turn, [it for it in stuck if it in stand_ins.promised])
+        if min((link.established.version for link in self._links.values()), default=0) >= HELD_SEQS_SINCE:
+            stuck = [origin for origin, head in self._polled_heads.items() if head == head_of(origin)]
+            stand_ins.announce(turn, [origin for origin in stuck if origin in stand_ins.promised])
         self._polled_heads = {origin: head_of(origin) for origin in self._due_s}
 
     def _track_gaps(self, turn: Turn) -> None:

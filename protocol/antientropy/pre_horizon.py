@@ -98,7 +98,7 @@ class PreHorizonEntries:
         A re-fetch also brings entries that are already covered, and must not restore tombstones that this node has
         purged.
         """
-        return [it for it in entries if self._is_live(it) or not self._replica.is_pre_horizon(it)]
+        return [entry for entry in entries if self._is_live(entry) or not self._replica.is_pre_horizon(entry)]
 
     def delete_refreshed(self, turn: Turn, entry: Entry) -> None:
         """Delete a value whose TTL was refreshed after its deletion.

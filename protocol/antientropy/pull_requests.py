@@ -121,7 +121,8 @@ class PullRequests:
         if self._store.corrupt_keys or self._config.is_witness:
             return ()
         versions, me = self._versions, self._replica.origin[0]
-        heads = {it: versions.staged_head(it) for it in versions.origins_ahead if it[0] != me}
+        heads = {origin: versions.staged_head(origin) for origin in versions.origins_ahead if origin[0] != me}
         return list_held(
-            self._store, {it: head for it, head in heads.items() if versions.max_seq_of(it) > head}
+            self._store,
+            {origin: head for origin, head in heads.items() if versions.max_seq_of(origin) > head},
         )

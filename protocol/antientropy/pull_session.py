@@ -78,7 +78,7 @@ class ResumePoints(dict[NodeId, ResumePoint]):
         """For each peer, the value of `Replica.drop_count` when this run last saved the peer's resume point."""
         if stored := store.get_meta(RESUME_META_KEY):
             latest = msgspec.msgpack.decode(stored, type=ResumePoint)
-            self.update((it.node, it) for it in (*latest.earlier, replace(latest, earlier=())))
+            self.update((point.node, point) for point in (*latest.earlier, replace(latest, earlier=())))
 
     @property
     def latest(self) -> ResumePoint | None:
@@ -94,7 +94,7 @@ class ResumePoints(dict[NodeId, ResumePoint]):
         if node not in self or self._drop_counts.get(node, 0) == replica.drop_count:
             return False
         head_of = replica.versions.checkpoints.head_of
-        passed = sum(max(0, head - head_of(it)) for it, head in as_vector(self[node].heads).items())
+        passed = sum(max(0, head - head_of(origin)) for origin, head in as_vector(self[node].heads).items())
         return 0 < passed <= HELD_BOUNDS_MAX // 2
 
     def save(self, turn: Turn, point: ResumePoint, drop_count: int) -> None:
@@ -102,7 +102,7 @@ class ResumePoints(dict[NodeId, ResumePoint]):
         self[point.node] = point
         if len(self) > 2 * SYNC_SESSIONS_MAX:
             del self[next(iter(self))]
-        self._drop_counts = {it: self._drop_counts.get(it, 0) for it in self} | {point.node: drop_count}
+        self._drop_counts = {node: self._drop_counts.get(node, 0) for node in self} | {point.node: drop_count}
         self._stage(turn)
 
     def discard(self, turn: Turn, node: NodeId) -> None:
@@ -154,7 +154,7 @@ class PullQueue(deque[QueuedPull]):
         """The links whose peers serve no pulls at present."""
 
     def add(self, queued: QueuedPull) -> None:
-        waiting = {(it.link, it.is_refetch, it.is_repair, it.has_stranded) for it in self}
+        waiting = {(pull.link, pull.is_refetch, pull.is_repair, pull.has_stranded) for pull in self}
         if (
             queued.link not in self.suspended
             and (queued.link, queued.is_refetch, queued.is_repair, queued.has_stranded) not in waiting
@@ -162,7 +162,7 @@ class PullQueue(deque[QueuedPull]):
             self.append(queued)
 
     def cancel(self, link: LinkId) -> None:
-        for queued in [it for it in self if it.link == link]:
+        for queued in [pull for pull in self if pull.link == link]:
             self.remove(queued)
 
 
@@ -301,7 +301,7 @@ class PullSession(msgspec.Struct):
         """Return the received entries that are to be merged, which are all unless the disk is full."""
         if not self.is_disk_full:
             return entries
-        kept = [it for it in entries if takes_no_space(replica, it)]
+        kept = [entry for entry in entries if takes_no_space(replica, entry)]
         self.has_omitted |= len(kept) < len(entries)
         return kept
 
@@ -343,7 +343,9 @@ class PullSession(msgspec.Struct):
 
     def on_durable(self, turn: Turn, number: CommitNumber) -> None:
         if self.staged_commits:
-            self.staged_commits = [it for it in self.staged_commits if it > number]
+            self.staged_commits = [
+                commit_number for commit_number in self.staged_commits if commit_number > number
+            ]
             self._request_chunks(turn)
 
     def _request_chunks(self, turn: Turn) -> None:
@@ -383,7 +385,11 @@ class PullSession(msgspec.Struct):
         for origin, head in self.cut.items():
             if not is_checkpoint(origin) and origin <= last:
                 self.resume_vector[origin] = head if origin < last else min(seq, head)
-        gained = {it: head for it, head in self.resume_vector.items() if head > self.start_vector.get(it, 0)}
+        gained = {
+            origin: head
+            for origin, head in self.resume_vector.items()
+            if head > self.start_vector.get(origin, 0)
+        }
         return ResumePoint(self.node, lineage, as_truncated_heads(gained), self.position)
 
 

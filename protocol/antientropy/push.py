@@ -132,7 +132,9 @@ class EntryPusher(Component):
         return [(*origin, heads[origin]) for origin in origins if origin in heads]
 
     def _on_batch(self, turn: Turn, link: PeerLink, envelope: UnverifiedEnvelope, batch: Batch) -> None:
-        if batch.last < batch.first or [it for it in batch.rows if not batch.first <= it.seq <= batch.last]:
+        if batch.last < batch.first or [
+            entry for entry in batch.rows if not batch.first <= entry.seq <= batch.last
+        ]:
             raise ProtocolViolation(
                 CloseReason.MALFORMED, "a batch of replicated writes contains rows outside its sequence range"
             )

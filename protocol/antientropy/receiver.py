@@ -211,11 +211,15 @@ class SyncReceiver(Component):
         now_s = turn.now.mono_s
         self._scheduler.start_at_s = float("inf")
         for session in [
-            it for it in self._running.values() if now_s >= self._scheduler.timeouts.deadline_s(it)
+            session
+            for session in self._running.values()
+            if now_s >= self._scheduler.timeouts.deadline_s(session)
         ]:
             self._scheduler.timeouts.on_timeout(session.link)
             self._scheduler.abort_and_requeue(turn, session)
-        for session in [it for it in self._running.paused.values() if now_s >= self._running.resume_s(it)]:
+        for session in [
+            session for session in self._running.paused.values() if now_s >= self._running.resume_s(session)
+        ]:
             del self._running.paused[session.link]
         for link in self.missing_heads.links_to_pull(now_s):
             self._scheduler.enqueue(turn, QueuedPull(link))
@@ -296,7 +300,9 @@ class SyncReceiver(Component):
         if self.is_storing or self.reconciler.is_active:
             return True
         since_s = (self.peers.by_link[link].unfinished_since_s for link in self._awaited_links())
-        return any(now_s < (now_s if it is None else it) + self._config.sync_idle_s for it in since_s)
+        return any(
+            now_s < (now_s if began_s is None else began_s) + self._config.sync_idle_s for began_s in since_s
+        )
 
     def slow_peers(self, now_s: float) -> set[NodeId] | None:
         """Return the peers whose sync sessions take so long that this node goes on without them, as in a partition.
@@ -318,7 +324,7 @@ class SyncReceiver(Component):
     @property
     def snapshot_bytes(self) -> tuple[int, int]:
         """The bytes (done, remaining) of the snapshot that is being fetched, or (0, 0)."""
-        return max((it.snapshot_bytes for it in self._running.values()), default=(0, 0))
+        return max((session.snapshot_bytes for session in self._running.values()), default=(0, 0))
 
     def is_source(self, link: LinkId) -> bool:
         """Return whether a running session receives rows on `link`, and will count as a full sync."""
@@ -350,7 +356,7 @@ class SyncReceiver(Component):
     def lag(self, node: NodeId) -> ReplicationLag:
         """Return the replication lag between this node and a peer, in both directions."""
         theirs = self._versions.checkpoints.heads_to_compare(self.peer_heads.get(node, {}))
-        session = next((it for it in self._running.values() if it.node == node), None)
+        session = next((session for session in self._running.values() if session.node == node), None)
         last_sync_ms = self.peers.by_node[node].last_sync_ms if node in self.peers.by_node else None
         return ReplicationLag.between(self._versions.vector, theirs, last_sync_ms, session)
 
@@ -412,7 +418,9 @@ class SyncReceiver(Component):
             self.chunks.merge_chunk(turn, session, chunk)
 
     def _on_block(self, turn: Turn, fetched: BlockFetched) -> None:
-        for session in [it for it in self._running.values() if it.id == fetched.request.session]:
+        for session in [
+            session for session in self._running.values() if session.id == fetched.request.session
+        ]:
             if (resume := self.snapshots.on_block(turn, session, fetched)) is not None:
                 self.peers.resume_points.save(turn, resume, self._replica.drop_count)
             if session.snapshot is None:

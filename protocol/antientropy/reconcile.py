@@ -130,9 +130,11 @@ class Reconciler(Component, MergeObserver):
         A counter that was created on an absent key ranks below an older entry of that key. Without this step it
         would lose to an entry that the manifest is about to remove.
         """
-        counters = [it for it in entries if it.is_counter]
+        counters = [entry for entry in entries if entry.is_counter]
         maybe_stored, staged = self._store.may_hold(counters), self._replica.staging.by_full_key
-        for entry in [it for it in counters if it.key in maybe_stored or (it.keyspace, it.key) in staged]:
+        for entry in [
+            entry for entry in counters if entry.key in maybe_stored or (entry.keyspace, entry.key) in staged
+        ]:
             old = self._replica.newest((entry.keyspace, entry.key))
             if old is None or old.version == entry.version or not outranks(old, entry):
                 continue
@@ -143,7 +145,10 @@ class Reconciler(Component, MergeObserver):
     def is_plausible(self, trailer: ManifestTrailer) -> bool:
         """Return whether none of a manifest's horizons lies in the future."""
         latest_ms = self._replica.digests.swept_ms + AHEAD_MAX_MS
-        return all(max(timestamp_ms(it.timestamp), it.dead_since_ms) <= latest_ms for it in trailer.horizons)
+        return all(
+            max(timestamp_ms(horizon.timestamp), horizon.dead_since_ms) <= latest_ms
+            for horizon in trailer.horizons
+        )
 
     def reconcile(
         self,
@@ -160,10 +165,10 @@ class Reconciler(Component, MergeObserver):
         """
         expand = self._replica.versions.checkpoints.expand
         horizons = {horizon.keyspace: horizon for horizon in end.horizons}
-        floors = {it.keyspace: self._replica.floors.capped(it) for it in session.floors}
+        floors = {floor.keyspace: self._replica.floors.capped(floor) for floor in session.floors}
         cut = expand(session.cut)
         received = expand(as_vector(end.received_from_stale))
-        cut |= {it: seq for it, seq in received.items() if seq > cut.get(it, 0)}
+        cut |= {origin: seq for origin, seq in received.items() if seq > cut.get(origin, 0)}
         cut |= self._stranded_seen(manifest, cut, received)
         if (unseen := self._first_unseen(manifest, cut, horizons, floors)) is not None:
             self._announce(turn, unseen)
@@ -180,7 +185,7 @@ class Reconciler(Component, MergeObserver):
         self._active = Reconciliation(
             manifest,
             cut,
-            {it.keyspace: it for it in session.floors},
+            {floor.keyspace: floor for floor in session.floors},
             on_done,
             [origin for origin in manifest.origins if origin in cut],
         )
@@ -237,7 +242,7 @@ class Reconciler(Component, MergeObserver):
             budget -= len(seqs) + ORIGIN_COST_SEQS
 
     def _entries_at(self, origin: Origin, seq: int) -> list[Entry]:
-        return list(takewhile(lambda it: it.seq == seq, self._store.by_origin(origin, seq - 1, [])))
+        return list(takewhile(lambda entry: entry.seq == seq, self._store.by_origin(origin, seq - 1, [])))
 
     def _sweep_hidden_rows(self, turn: Turn, origin: Origin, seq: int) -> bool:
         """Return whether no rows remain of the collection that the entry with this dot has deleted.
@@ -367,10 +372,12 @@ class Reconciler(Component, MergeObserver):
         return None
 
     def _entries_beyond(self, seen: Vector, manifest: Manifest) -> Iterator[Entry]:
-        yield from (it for it in self._replica.staged_entries() if it.seq > seen.get(it.origin, 0))
+        yield from (
+            entry for entry in self._replica.staged_entries() if entry.seq > seen.get(entry.origin, 0)
+        )
         for origin, head in self._replica.versions.lagging_heads(seen).items():
             stored = self._unlisted_entries(manifest, origin, head)
-            yield from (it for it in stored if not self._replica.is_staged((it.keyspace, it.key)))
+            yield from (entry for entry in stored if not self._replica.is_staged((entry.keyspace, entry.key)))
 
     def _unlisted_entries(self, manifest: Manifest, origin: Origin, after_seq: int) -> Iterator[Entry]:
         """Yield the stored entries after a sequence number, except the stranded ones that the sender holds too."""

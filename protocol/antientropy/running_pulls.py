@@ -73,7 +73,9 @@ class RunningPulls(dict[LinkId, PullSession]):
         return session.last_progress_s + 2 * (session.last_wait_s + SYNC_SHARE_S)
 
     def has_slow(self, now_s: float) -> bool:
-        return bool(self.paused) or any(it.chunk_wait_s(now_s) > SYNC_SHARE_S for it in self.values())
+        return bool(self.paused) or any(
+            session.chunk_wait_s(now_s) > SYNC_SHARE_S for session in self.values()
+        )
 
     def next_start_s(self, *, is_filling: bool) -> float:
         """Return when another session may start in parallel with the running ones, or infinity if none may.
@@ -82,11 +84,12 @@ class RunningPulls(dict[LinkId, PullSession]):
         next chunk counts, and not the age of the session.
         """
         may_be_snapshot = any(
-            it.snapshot or (it.accepts_snapshot and not it.next_index) for it in self.values()
+            session.snapshot or (session.accepts_snapshot and not session.next_index)
+            for session in self.values()
         )
         if may_be_snapshot or len(self) >= SYNC_SESSIONS_MAX:
             return inf
-        since_s = (it.waiting_since_s if is_filling else it.started_s for it in self.values())
+        since_s = (session.waiting_since_s if is_filling else session.started_s for session in self.values())
         return max(since_s, default=-inf) + SYNC_SHARE_S
 
     def startable(self, queue: PullQueue) -> Iterator[QueuedPull]:
@@ -94,23 +97,23 @@ class RunningPulls(dict[LinkId, PullSession]):
 
         Stalled sessions are repeated one at a time, or their late chunks would pile up on this node's own link.
         """
-        ids = {it.id for it in self.values()}
-        awaits_response = any(not it.next_index for it in self.values())
-        for it in queue:
+        ids = {session.id for session in self.values()}
+        awaits_response = any(not session.next_index for session in self.values())
+        for pull in queue:
             if (
-                it.link not in self
-                and it.link not in self.paused
-                and it.after_session not in ids
-                and not (it.has_stalled and awaits_response)
+                pull.link not in self
+                and pull.link not in self.paused
+                and pull.after_session not in ids
+                and not (pull.has_stalled and awaits_response)
             ):
-                yield it
+                yield pull
 
     def redundant(self, new: PullSession, now_s: float) -> Iterator[tuple[PullSession, QueuedPull]]:
         """Yield each session that should stop because another one delivers mostly the same entries.
 
         Call this when the cut of `new` has become known. Each session is yielded with the pull that resumes it later.
         """
-        for old in [it for it in self.values() if it is not new and not it.refetch_above]:
+        for old in [session for session in self.values() if session is not new and not session.refetch_above]:
             is_faster = old.chunk_wait_s(now_s) > max(SYNC_SHARE_S, FASTER_FACTOR * new.last_wait_s)
             if not is_faster and self._is_mostly_within(new, old):
                 yield new, replace(new.queued, after_session=old.id)

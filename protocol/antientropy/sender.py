@@ -195,7 +195,7 @@ class SyncSender(Component):
         """
         if not self._requests or self._first_sync.has_lost_state:
             return
-        for link in [it for it in self._requests if self._may_serve(it) and not self._withholds(it)]:
+        for link in [link for link in self._requests if self._may_serve(link) and not self._withholds(link)]:
             pull = self._requests.pop(link)
             if pull is not None:
                 self._start_session(link, pull)
@@ -240,7 +240,9 @@ class SyncSender(Component):
 
     def has_offered(self, peer: NodeId, session: int) -> bool:
         """Return whether `peer` may fetch blocks, because it was offered a snapshot in its latest sync session."""
-        return any(it == session and self._links[link].peer == peer for link, it in self._offers.items())
+        return any(
+            offered == session and self._links[link].peer == peer for link, offered in self._offers.items()
+        )
 
     def stop(self, link: LinkId) -> None:
         self._offers.pop(link, None)
@@ -266,7 +268,7 @@ class SyncSender(Component):
         filters = self._scan_filters(link, pull, receiver_heads, floors)
         scan = self._replica.start_scan(link, receiver_heads, filters, pull.refetch_above)
         scan.held = HeldSeqs(pull.held)
-        self._last_intact_seqs = {it for it in self._last_intact_seqs if self._is_next_row_corrupt(*it)}
+        self._last_intact_seqs = {dot for dot in self._last_intact_seqs if self._is_next_row_corrupt(*dot)}
         limits = self._cut_limits(scan)
         if self._config.is_witness and self._is_behind_horizon(pull) and not self._is_forced_voter(link):
             limits = {self._replica.origin: 0}
@@ -317,14 +319,17 @@ class SyncSender(Component):
 
     def _is_below(self, floors: tuple[Floor, ...], entry: Entry) -> bool:
         return not self._replica.keyspaces.has_voters(entry.keyspace) or any(
-            it.keyspace == entry.keyspace and entry.hlc <= it.timestamp for it in floors
+            floor.keyspace == entry.keyspace and entry.hlc <= floor.timestamp for floor in floors
         )
 
     def _is_forced_voter(self, link: LinkId) -> bool:
         """Return whether the peer was made a voter by force, and so may have no other source than this store."""
         epochs, peer = self._replica.keyspaces.epochs, self._links[link].peer
-        changes = (epochs.voter_change(*it) for it in epochs.reconfigured())
-        return any(it and it.forced and peer in (voter.node for voter in it.voters) for it in changes)
+        changes = (epochs.voter_change(*voter_group) for voter_group in epochs.reconfigured())
+        return any(
+            successor and successor.forced and peer in (voter.node for voter in successor.voters)
+            for successor in changes
+        )
 
     def _is_behind_horizon(self, pull: Pull) -> bool:
         horizons = self._replica.horizons  # a rebuilt store may have lost either the GC flags or the horizons
@@ -481,10 +486,12 @@ class SyncSender(Component):
 
     def _new_check(self) -> ManifestCheck:
         replica = self._replica
-        max_seqs = {it: replica.versions.max_seq_of(it) for it in replica.versions.staged_coverage}
+        max_seqs = {
+            origin: replica.versions.max_seq_of(origin) for origin in replica.versions.staged_coverage
+        }
         check = ManifestCheck(replica.digests.staged.seq_sum, max_seqs, replica.staged_entries())
         check.ignore(self._entries_in_flux(), was_stored=False)
-        check.ignore((it for pending in replica.in_flight for it in pending.dropped), was_stored=False)
+        check.ignore((entry for pending in replica.in_flight for entry in pending.dropped), was_stored=False)
         return check
 
     def _is_sound(self, check: ManifestCheck) -> bool:

@@ -229,7 +229,7 @@ class CollectionCache(Component):
 
     def on_rollback(self, turn: Turn, discarded: list[Entry]) -> None:
         self._replica.staging.changed_members += [
-            it.key for it in discarded if it.keyspace == MEMBERS_KEYSPACE
+            entry.key for entry in discarded if entry.keyspace == MEMBERS_KEYSPACE
         ]
 
     def on_commit_failed(self, turn: Turn, error: RequestError) -> None:
@@ -276,7 +276,7 @@ class CollectionCache(Component):
 
     def _probe(self, view: CachedView, time_ms: int) -> None:
         rows = self._reader.witnesses(view.prefix, view.effective_floor, time_ms)
-        view.witnesses = {it.key: it.expires_ms for it in rows}
+        view.witnesses = {row.key: row.expires_ms for row in rows}
         kind = row_kind(rows[0].key) if rows else None
         if kind is not view.kind:
             view.index, view.retry_ms = None, 0
@@ -362,8 +362,10 @@ class CollectionCache(Component):
             size = _size_of(view)
         self._set_charge(view, size)
         while self._pool.used_bytes > self.bytes_max:
-            others = (it for it in self._views.values() if it is not view)
-            victim = next((it for it in others if not (may_yield and _has_load_priority(it, view))), None)
+            others = (cached_view for cached_view in self._views.values() if cached_view is not view)
+            victim = next(
+                (other for other in others if not (may_yield and _has_load_priority(other, view))), None
+            )
             if victim is None:
                 if may_yield:
                     view.index = None
@@ -372,7 +374,11 @@ class CollectionCache(Component):
             self._discard(victim)
         while self._pool.small_bytes > self._small_bytes_max:
             self._discard(
-                next(it for it in self._views.values() if it is not view and self._if_small(it.charged_bytes))
+                next(
+                    cached_view
+                    for cached_view in self._views.values()
+                    if cached_view is not view and self._if_small(cached_view.charged_bytes)
+                )
             )
 
     def _set_charge(self, view: CachedView, size: int) -> None:
@@ -390,9 +396,9 @@ class CollectionCache(Component):
             self._discard(oldest)
 
     def _release(self) -> None:
-        for view in [it for it in self._views.values() if it.owner is self]:
+        for view in [view for view in self._views.values() if view.owner is self]:
             self._discard(view)
-        for view in [it for it in self._absent if it.owner is self]:
+        for view in [view for view in self._absent if view.owner is self]:
             self._absent.remove(view)
 
     def _discard(self, view: CachedView) -> None:

@@ -73,7 +73,7 @@ class FormatGate(Component):
         if self.has_rows:
             return []
         return self._cluster.replicas_below(COLLECTIONS_SINCE) or [
-            node_text(it.peer)[:8] for it in self._older_links()
+            node_text(link.peer)[:8] for link in self._older_links()
         ]
 
     def rejection_reason(self, version: int) -> str:
@@ -104,7 +104,9 @@ class FormatGate(Component):
             or (commit := self._replica.commits.open) is None
         ):
             return
-        candidates = (it for it in commit.entries if it.refreshes or it.keyspace in _EVIDENCE_KEYSPACES)
+        candidates = (
+            entry for entry in commit.entries if entry.refreshes or entry.keyspace in _EVIDENCE_KEYSPACES
+        )
         if any(map(_proves_switch, candidates)):
             turn.stage(MetaRow(SWITCH_META_KEY, b"rows"))
             self._awaited_commit.wait_for(turn.commit_number)
@@ -121,7 +123,7 @@ class FormatGate(Component):
                 )
 
     def _older_links(self) -> list[PeerLink]:
-        return [it for it in self._links.values() if it.established.version < COLLECTIONS_SINCE]
+        return [link for link in self._links.values() if link.established.version < COLLECTIONS_SINCE]
 
 
 _EVIDENCE_KEYSPACES = frozenset((MEMBERS_KEYSPACE, SYSTEM_KEYSPACE))

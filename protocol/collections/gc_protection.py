@@ -125,7 +125,7 @@ class FloorGuard:
                 rows = self._parts.collection_reader.rows_above(
                     prefix_of(full_key), kind, floor, self._parts.replica.digests.swept_ms
                 )
-                if any(added_at(it) <= written_of(entry) for it in islice(rows, TTL_EVIDENCE_ROWS_MAX)):
+                if any(added_at(row) <= written_of(entry) for row in islice(rows, TTL_EVIDENCE_ROWS_MAX)):
                     return True
         return False
 
@@ -150,7 +150,12 @@ class FloorGuard:
         """Return the GC horizon for converted rows: the later of the horizons of `keyspace` and `MEMBERS`."""
         horizons = self._parts.replica.horizons.by_keyspace
         return max(
-            (horizons[it].timestamp for it in (MEMBERS_KEYSPACE, keyspace) if it in horizons), default=0
+            (
+                horizons[keyspace_id].timestamp
+                for keyspace_id in (MEMBERS_KEYSPACE, keyspace)
+                if keyspace_id in horizons
+            ),
+            default=0,
         )
 
     def _converted_key(self, entry: Entry) -> FullKey | None:

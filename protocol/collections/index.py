@@ -62,7 +62,7 @@ class OrderedMembers(Mapping[bytes, CollectionMember]):
     def _sorted(self) -> dict[bytes, CollectionMember]:
         if not self._is_sorted:
             ordered = sorted(self._by_name.values(), key=attrgetter("order", "name"))
-            self._by_name, self._is_sorted = {it.name: it for it in ordered}, True
+            self._by_name, self._is_sorted = {member.name: member for member in ordered}, True
         return self._by_name
 
 
@@ -109,7 +109,7 @@ class MemberIndex:
     def names(self) -> Sequence[bytes]:
         """The member names in no particular order, for random access. The first use takes O(n)."""
         if self._name_positions is None:
-            self._names = [it.name for it in self.by_hash.values()]
+            self._names = [member.name for member in self.by_hash.values()]
             self._name_positions = {name: position for position, name in enumerate(self._names)}
         return self._names
 
@@ -190,7 +190,9 @@ class MemberIndex:
             self._rebuild_expiry_heap()
 
     def _rebuild_expiry_heap(self) -> None:
-        self._expiries = [(it.expires_ms, key) for key, it in self.by_hash.items() if it.expires_ms]
+        self._expiries = [
+            (member.expires_ms, key) for key, member in self.by_hash.items() if member.expires_ms
+        ]
         heapify(self._expiries)
 
 

@@ -130,7 +130,7 @@ class RepairQueue(Component, DataTypeRepair):
 
     def queued_keys(self, keyspace: int) -> list[bytes]:
         """Return the keys of one keyspace that are queued for repair."""
-        return [key for it, key in (*self._urgent, *self._delayed) if it == keyspace]
+        return [key for keyspace_id, key in (*self._urgent, *self._delayed) if keyspace_id == keyspace]
 
     def add(self, full_key: FullKey) -> None:
         """Queue a key for repair after this node's delay. If the queue is full, request a scan instead."""
@@ -239,8 +239,10 @@ class RepairQueue(Component, DataTypeRepair):
         """Queue the collections whose hash fields have expired. Return whether more remain to be queued."""
         until_ms = self._time.time_ms(turn.now)
         expired, self._expired_ms = self._expired_between(self._expired_ms, until_ms)
-        self._last_header_ms = max([self._last_header_ms, *(it.expires_ms for it in expired if it.refreshes)])
-        for row in (it for it in expired if it.keyspace == MEMBERS_KEYSPACE):
+        self._last_header_ms = max(
+            [self._last_header_ms, *(entry.expires_ms for entry in expired if entry.refreshes)]
+        )
+        for row in (entry for entry in expired if entry.keyspace == MEMBERS_KEYSPACE):
             # The cache counts this as a change, for WATCH.
             self._replica.staging.changed_members.append(row.key)
             if (full_key := owner_of(row)) is None:
@@ -259,7 +261,9 @@ class RepairQueue(Component, DataTypeRepair):
         if until_ms <= 0 or not self.has_capacity:
             return False
         expired, self._finalized_ms = self._expired_between(self._finalized_ms or until_ms, until_ms)
-        for entry in (it for it in expired if it.keyspace not in INTERNAL_KEYSPACES and it.refreshes):
+        for entry in (
+            entry for entry in expired if entry.keyspace not in INTERNAL_KEYSPACES and entry.refreshes
+        ):
             if not self._reader.has_rows(full_key := (entry.keyspace, entry.key)):
                 continue
             if entry.node == self._node_id:

@@ -66,17 +66,22 @@ def encode(kind: CollectionKind, fields: Mapping[bytes, PackedField]) -> bytes:
     A field without a TTL is encoded as two elements, the only form that protocol versions before 5 can read.
     """
     return MAGIC[kind] + msgspec.msgpack.encode(
-        {name: it if it.expires_ms else (it.written_ms, it.value) for name, it in fields.items()}
+        {
+            name: field if field.expires_ms else (field.written_ms, field.value)
+            for name, field in fields.items()
+        }
     )
 
 
 def pack(kind: CollectionKind, members: Iterable[CollectionMember]) -> bytes:
     """Pack members in the given order. The result depends only on the members, so it is the same on all nodes."""
     fields = {
-        it.name: PackedField(
-            timestamp_ms(int.from_bytes(it.order[:TIMESTAMP_BYTES], "big")), it.value, it.expires_ms
+        member.name: PackedField(
+            timestamp_ms(int.from_bytes(member.order[:TIMESTAMP_BYTES], "big")),
+            member.value,
+            member.expires_ms,
         )
-        for it in members
+        for member in members
     }
     return encode(kind, fields)
 
@@ -87,12 +92,12 @@ def unpack(entry: Entry) -> tuple[list[CollectionMember], int]:
     The expiry time is 0 if the key has no TTL or merely expires with its last field. Raise `MalformedValue` if the
     value cannot be decoded.
     """
-    fields = ((name, it) for name, it in decode(entry.value or b"").items() if it.value is not None)
+    fields = ((name, field) for name, field in decode(entry.value or b"").items() if field.value is not None)
     members = [
-        CollectionMember(name, it.value or b"", it.expires_ms, order_of(entry.write_hlc, position))
-        for position, (name, it) in enumerate(fields)
+        CollectionMember(name, field.value or b"", field.expires_ms, order_of(entry.write_hlc, position))
+        for position, (name, field) in enumerate(fields)
     ]
-    expiries = [it.expires_ms for it in members]
+    expiries = [member.expires_ms for member in members]
     if not all(0 <= expires_ms <= TIME_MS_MAX for expires_ms in expiries):
         raise MalformedValue("the expiry time of a field is out of range")
     has_key_ttl = entry.has_expiry and not (all(expiries) and entry.expires_ms == max(expiries, default=0))

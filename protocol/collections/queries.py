@@ -252,13 +252,17 @@ class CollectionQueries:
         assert view.kind is not None
         if view.is_packed and view.index is not None:
             by_hash = view.index.by_hash
-            yield from ((it, by_hash[it]) for it in sorted(by_hash) if it > (after or b""))
+            yield from (
+                (member_hash, by_hash[member_hash])
+                for member_hash in sorted(by_hash)
+                if member_hash > (after or b"")
+            )
             return
         group = group_of(view.prefix, view.kind)
         start = group + (after or b"")
         staged = [
-            it
-            for key, it in self._reader.staged_rows(view.prefix).items()
+            entry
+            for key, entry in self._reader.staged_rows(view.prefix).items()
             if key.startswith(group) and key > start
         ]
         by_key = attrgetter("key")

@@ -118,7 +118,9 @@ class CollectionReader:
         all of them are gone needs linear rather than quadratic time for a long series of removals in one commit.
         """
         staged = self.staged_rows(prefix)
-        active = [it for it in staged.values() if row_kind(it.key) and is_active(it, floor, time_ms)]
+        active = [
+            entry for entry in staged.values() if row_kind(entry.key) and is_active(entry, floor, time_ms)
+        ]
         groups = [group_of(prefix, kind) for kind in CollectionKind]
         corrupt: list[bytes] = []
         for count, row in enumerate(
@@ -127,11 +129,11 @@ class CollectionReader:
             active.append(row)
             if count >= len(staged):
                 break
-        lowest = min((it.key[:GROUP_BYTES] for it in active), default=b"")
+        lowest = min((entry.key[:GROUP_BYTES] for entry in active), default=b"")
         for key in corrupt:  # corruption matters only if it could change the result
             if not self._is_replaced(key) and (not active or key[:GROUP_BYTES] < lowest):
                 raise CorruptRow(key)
-        return [it for it in active if it.key.startswith(lowest)]
+        return [entry for entry in active if entry.key.startswith(lowest)]
 
     def latest_member(self, prefix: bytes, kind: CollectionKind, floor: int, time_ms: int) -> Entry | None:
         """Return the newest live member row of `kind` written after `floor`, or None. Skip corrupt rows."""
@@ -140,9 +142,9 @@ class CollectionReader:
             [group], last_position(floor), POSITION_MAX, time_ms, [], descending=True
         )
         staged = [
-            it
-            for it in self.staged_rows(prefix).values()
-            if it.key.startswith(group) and is_active(it, floor, time_ms)
+            entry
+            for entry in self.staged_rows(prefix).values()
+            if entry.key.startswith(group) and is_active(entry, floor, time_ms)
         ]
         return max(chain(staged, islice(self.skip_replaced(rows, []), 1)), key=written_of, default=None)
 
@@ -150,9 +152,9 @@ class CollectionReader:
         """Yield the live member rows of `kind` written after the timestamp `floor`, in no particular order."""
         group = group_of(prefix, kind)
         yield from [
-            it
-            for it in self.staged_rows(prefix).values()
-            if it.key.startswith(group) and is_active(it, floor, time_ms)
+            entry
+            for entry in self.staged_rows(prefix).values()
+            if entry.key.startswith(group) and is_active(entry, floor, time_ms)
         ]
         yield from self.stored_rows([group], last_position(floor), POSITION_MAX, time_ms)
 
@@ -165,9 +167,9 @@ class CollectionReader:
         fields. The keys of corrupt rows are appended to `corrupt`.
         """
         yield from [
-            it
-            for it in self.staged_rows(prefix).values()
-            if it.value is not None and (floor is None or written_of(it) <= floor)
+            entry
+            for entry in self.staged_rows(prefix).values()
+            if entry.value is not None and (floor is None or written_of(entry) <= floor)
         ]
         groups = [ttl_key(prefix), *(group_of(prefix, kind) for kind in CollectionKind)]
         corrupt_stored: list[bytes] = []

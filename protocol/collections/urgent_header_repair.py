@@ -85,7 +85,10 @@ class SupersededHeaders(DataTypeRepair):
             self._tombstones.append((new, None))
 
     def on_adopted(self, turn: Turn, key: AdoptedKey) -> None:
-        if any(it.keyspace == MEMBERS_KEYSPACE or (it.refreshes and not it.value) for it in key.entries):
+        if any(
+            entry.keyspace == MEMBERS_KEYSPACE or (entry.refreshes and not entry.value)
+            for entry in key.entries
+        ):
             self._adopted[key.full_key] = None
 
     def finish_adoption(self, turn: Turn) -> None:

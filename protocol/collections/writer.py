@@ -158,9 +158,13 @@ class CollectionWriter(Component):
         members, deadline_ms = unpack(entry)
         prefix, written = prefix_of(full_key), self._reader.floor_of(entry) + 1
         rows = [
-            (member_key(prefix, kind, it.name), encode_member(written, full_key[1], it), it.expires_ms)
-            for it in members
-            if not 0 < it.expires_ms <= time_ms
+            (
+                member_key(prefix, kind, member.name),
+                encode_member(written, full_key[1], member),
+                member.expires_ms,
+            )
+            for member in members
+            if not 0 < member.expires_ms <= time_ms
         ]
         rows += (
             [(ttl_key(prefix), encode_ttl(written, full_key[1], deadline_ms, written), 0)]

@@ -99,10 +99,10 @@ class Closing:
     def _is_in_doubt(self, request: CloseRequest) -> bool:
         """Return whether this voter has voted YES on an undecided transaction that the request would close."""
         return any(
-            it.is_prepared
-            and it.header.timestamp <= request.timestamp
-            and request.voter_group in it.header.voter_groups
-            for it in self._records.in_doubt()
+            record.is_prepared
+            and record.header.timestamp <= request.timestamp
+            and request.voter_group in record.header.voter_groups
+            for record in self._records.in_doubt()
         )
 
     def _poll(self, turn: Turn, current: Round) -> None:

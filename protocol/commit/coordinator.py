@@ -221,7 +221,7 @@ class Coordinator:
                 )
             else:
                 timestamps = {
-                    full_key: it.timestamp for full_key, it in values.items()
+                    full_key: value.timestamp for full_key, value in values.items()
                 } | result.passed_timestamps
                 self._prepare(turn, [active], self._voter_groups_of(active.task), timestamps)
 

@@ -57,22 +57,22 @@ class IdleLockSweeper:
         locks, rows = self._replica.keyspaces.resolve(LOCKS_KEYSPACE), []
         if isinstance(locks, KeyspaceDefinition) and self._is_in_charge(locks.id):
             rows = list(islice(self._store.scan_present(locks.id, b"", self._after, cutoff_ms, []), rows_max))
-        if idle := [it for it in rows if self._is_idle(it, cutoff_ms, turn.now.mono_s)]:
-            checks = tuple(KeyCheck((it.keyspace, it.key), "version", it.hlc) for it in idle)
-            deletes = tuple(KeyWrite(it.full_key, None) for it in checks)
+        if idle := [row for row in rows if self._is_idle(row, cutoff_ms, turn.now.mono_s)]:
+            checks = tuple(KeyCheck((entry.keyspace, entry.key), "version", entry.hlc) for entry in idle)
+            deletes = tuple(KeyWrite(check.full_key, None) for check in checks)
             self._is_deleting = True
             done = Continuation(lambda *_: setattr(self, "_is_deleting", False))
             self._transact(turn, TxnTask(done, checks, deletes, self._config.txn_s))
         self._after = rows[-1].key if len(rows) == rows_max else None
         if self._after is None:
-            self._lapsed_since_s = {it: self._lapsed_since_s[it] for it in self._seen_in_pass}
+            self._lapsed_since_s = {version: self._lapsed_since_s[version] for version in self._seen_in_pass}
             self._seen_in_pass = set()
         return self._after is None
 
     def _is_in_charge(self, keyspace: int) -> bool:
         if not self._voted.applies_to(keyspace) or self._replica.keyspaces.has_primary(keyspace):
             return False
-        able = (it for it in self._voted.full_voters(keyspace) if not self._cluster.is_gone(it))
+        able = (node for node in self._voted.full_voters(keyspace) if not self._cluster.is_gone(node))
         return next(able, None) == self._replica.origin[0]
 
     def _is_idle(self, entry: Entry, cutoff_ms: int, now_s: float) -> bool:

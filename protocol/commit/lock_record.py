@@ -40,7 +40,7 @@ def decode_lock(value: bytes | None) -> LockValue | None:
 
 def next_fence(time_ms: int, version: int, earlier_fences: Iterable[int]) -> int:
     """Return the fencing token for the acquisition of a lock whose key was read with the timestamp `version`."""
-    return max(time_ms, timestamp_ms(version), *(it + 1 for it in earlier_fences))
+    return max(time_ms, timestamp_ms(version), *(fence + 1 for fence in earlier_fences))
 
 
 def is_fence_fresh(fence: int, committed: int, tombstone_age_s: float) -> bool:

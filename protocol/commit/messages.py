@@ -311,7 +311,7 @@ class Steps(Payload, frozen=True):
     steps: Annotated[list[Step], msgspec.Meta(max_length=COMMIT_STEPS_MAX)]
 
     def as_sent(self) -> object:
-        return ([it.as_sent() if it.later_fields else it for it in self.steps],)
+        return ([step.as_sent() if step.later_fields else step for step in self.steps],)
 
 
 ROUTES = (MessageRoute(50, Steps, MessageStream.LINK),)

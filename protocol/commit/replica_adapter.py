@@ -47,7 +47,11 @@ class ReplicaAdapter:
         """Return the local version vector as it will be once all staged entries are durable."""
         replica = self._replica
         return as_heads(
-            {it: head for it, head in replica.versions.staged_heads().items() if replica.advertises(it)}
+            {
+                origin: head
+                for origin, head in replica.versions.staged_heads().items()
+                if replica.advertises(origin)
+            }
         )
 
     def uncovered_entries(self, keyspace: int) -> list[Entry] | None:
@@ -73,7 +77,9 @@ class ReplicaAdapter:
         versions = self._replica.versions
         origins = filter(self._replica.advertises, sorted(versions.origins_ahead))
         beyond = (
-            it for origin in origins for it in self._store.by_origin(origin, versions.staged_head(origin), [])
+            entry
+            for origin in origins
+            for entry in self._store.by_origin(origin, versions.staged_head(origin), [])
         )
         stored = list(islice(beyond, TRANSFER_VALUES_MAX + 1))
         return not _fits_response(stored, [entry for entry in stored if entry.keyspace == keyspace])
@@ -103,7 +109,7 @@ class ReplicaAdapter:
         Uncovered entries of other keyspaces may be yielded too, so the caller must filter.
         """
         for origin in self._replica.unadvertised_origins():
-            yield from (it for it in self._store.by_origin(origin, 0) if it.keyspace == keyspace)
+            yield from (entry for entry in self._store.by_origin(origin, 0) if entry.keyspace == keyspace)
         for origin in filter(
             self._replica.advertises, self._replica.stand_ins.origins_unannounced_in(keyspace)
         ):

@@ -66,7 +66,7 @@ class StatusQueries:
             return
         query.awaiting.discard(sender)
         txid = query.task.txid
-        query.states[sender] = tuple(it for it in step.states if txid in (None, it.header.txid))
+        query.states[sender] = tuple(state for state in step.states if txid in (None, state.header.txid))
         if not query.awaiting:
             self._finish(turn, step.query_id)
 

@@ -270,7 +270,9 @@ class LocalVoter:
         This can be in the future, if the keys were written while all clocks were ahead.
         """
         full_keys = [step.header.full_key(i, op) for i, ops in enumerate(step.ops) for op in ops]
-        closed = (self._committed_store.floors.closed(*it) for it in step.header.voter_groups)
+        closed = (
+            self._committed_store.floors.closed(*voter_group) for voter_group in step.header.voter_groups
+        )
         return max([*map(self._known.timestamp_of, full_keys), *closed]) + TIMESTAMP_SLACK
 
     def _has_epoch_ended(self, voter_group: VoterGroup) -> bool:

@@ -24,7 +24,9 @@ class ComponentSet:
         self, order: Sequence[Component], gate: Callable[[type, InputHandler], InputHandler]
     ) -> None:
         self.input_handlers = {
-            kind: gate(kind, handler) for it in order for kind, handler in it.input_handlers().items()
+            kind: gate(kind, handler)
+            for component in order
+            for kind, handler in component.input_handlers().items()
         }
         self.message_handlers: dict[type[Payload], tuple[MessageHandler, ...]] = {}
         """The handlers of each message type, in the order in which they are called."""
@@ -55,7 +57,9 @@ def _broadcast(
 ) -> Callable[[*Arguments], None]:
     """Return a function that calls `hook`, a method of `Component`, on each component whose class overrides it."""
     name = hook.__name__
-    methods = tuple(getattr(it, name) for it in components if getattr(type(it), name) is not hook)
+    methods = tuple(
+        getattr(component, name) for component in components if getattr(type(component), name) is not hook
+    )
 
     def call_all(*arguments: *Arguments) -> None:
         for method in methods:
@@ -71,5 +75,7 @@ def _deadline_getters(components: Iterable[Component]) -> tuple[Callable[[], flo
     """
     properties = [(component, getattr_static(component, "deadline_s")) for component in components]
     return tuple(
-        MethodType(it.fget, component) for component, it in properties if it is not Component.deadline_s
+        MethodType(descriptor.fget, component)
+        for component, descriptor in properties
+        if descriptor is not Component.deadline_s
     )

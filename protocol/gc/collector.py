@@ -217,7 +217,7 @@ class TombstonePurger:
         is_lww = keyspace in (COUNTERS_KEYSPACE, MEMBERS_KEYSPACE) or self._keyspaces.is_lww(keyspace)
         if (is_lww and not self._config.is_witness) or self._voted.applies_to(keyspace):
             divisor = 1 if is_lww and keyspace != COUNTERS_KEYSPACE else RETENTION_DIVISOR
-            others = [it._retained.get(keyspace, 0) for it in self._sharers() if it is not self]
+            others = [purger._retained.get(keyspace, 0) for purger in self._sharers() if purger is not self]
             self._to_skip = self._share = fair_share(self._config.tombstones_kept // divisor, others)
             self._until_ms = self._replica.digests.swept_ms
         return True

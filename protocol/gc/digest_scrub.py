@@ -108,7 +108,9 @@ class Scrubber(Component):
     def _is_due_to_corrupt_rows(self, discrepancy: DigestTotals) -> bool:
         """Return whether the rows that a scrub has missed may all be corrupt ones, whose keys are known."""
         corrupt = self._store.corrupt_keys
-        return bool(corrupt) and -discrepancy.keys <= sum(it not in INTERNAL_KEYSPACES for it, _ in corrupt)
+        return bool(corrupt) and -discrepancy.keys <= sum(
+            keyspace not in INTERNAL_KEYSPACES for keyspace, _ in corrupt
+        )
 
     def tick(self, turn: Turn) -> None:
         self.sweep(self._time.time_ms(turn.now))
@@ -120,7 +122,7 @@ class Scrubber(Component):
         corrected backwards, entries that are live again are added back.
         """
         digests, in_flight = self._digests, self._digests.in_flight
-        time_ms = min([time_ms, *(it.content_expiry_ms - 1 for it in in_flight)])
+        time_ms = min([time_ms, *(delta.content_expiry_ms - 1 for delta in in_flight)])
         is_storing = self._replica.in_flight or self._replica.value_purge.is_pending
         if time_ms > digests.swept_ms:
             digests.expire(self._store, time_ms)
@@ -133,7 +135,7 @@ class Scrubber(Component):
                     digests.invalidate_row_digest()
         if digests.as_of_ms < self._last_step_ms:
             digests.advance_row_digest(
-                self._store, min([self._last_step_ms, *(it.row_expiry_ms - 1 for it in in_flight)])
+                self._store, min([self._last_step_ms, *(delta.row_expiry_ms - 1 for delta in in_flight)])
             )
             if self._replica.horizons.gc_keyspaces:
                 self._reset_digest_history()

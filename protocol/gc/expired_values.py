@@ -77,7 +77,9 @@ class ExpiredValuePurger(Component):
         """
         current = self._replica.committed_entries
         expiries_ms = [
-            it.expires_ms for it in current if it.expires_ms and it.value is not None and not it.is_counter
+            entry.expires_ms
+            for entry in current
+            if entry.expires_ms and entry.value is not None and not entry.is_counter
         ]
         if expiries_ms:
             first_ms = min(expiries_ms)

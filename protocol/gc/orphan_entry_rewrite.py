@@ -47,7 +47,9 @@ class OrphanRewriter:
         replica = self._replica
         if not replica.horizons.gc_keyspaces:
             return True
-        for origin in [it for it in replica.versions.origins_ahead if is_closed(it, replica, self._cluster)]:
+        for origin in [
+            origin for origin in replica.versions.origins_ahead if is_closed(origin, replica, self._cluster)
+        ]:
             head = replica.versions.staged_head(origin)
             after = max(head, self._read_seqs.get(origin, 0))
             orphans = list(islice(self._store.by_origin(origin, after, corrupt=[]), rows_max))
@@ -55,7 +57,7 @@ class OrphanRewriter:
                 self._read_seqs[origin] = orphans[-1].seq
             elif after == head and not any(origin in pending.max_seqs for pending in replica.in_flight):
                 replica.digest_history.clear_uncovered(origin)
-            for entry in (it for it in orphans if self._may_rewrite(it, cutoff_ms)):
+            for entry in (entry for entry in orphans if self._may_rewrite(entry, cutoff_ms)):
                 self._rewrite(turn, entry)
             if (rows_max := rows_max - len(orphans)) == 0:
                 return False

@@ -159,7 +159,7 @@ class VectorCompactor(Component):
         previous: dict[Origin, int] = {}
         for start in range(0, len(origins), CHECKPOINT_HEADS_MAX):
             name, key, value = vector_checkpoints.encode(
-                previous | {it: heads[it] for it in origins[start : start + CHECKPOINT_HEADS_MAX]}
+                previous | {origin: heads[origin] for origin in origins[start : start + CHECKPOINT_HEADS_MAX]}
             )
             if not self._replica.is_staged((SYSTEM_KEYSPACE, key)):
                 self._replica.put(turn, (SYSTEM_KEYSPACE, key), value, 0)

@@ -83,4 +83,4 @@ class VotedTombstones:
         """Return the current voters of a keyspace, except other members that are witnesses."""
         keyspaces = self._replica.keyspaces
         voters = keyspaces.epochs.latest_voters(keyspace) or keyspaces.first_voters(keyspace)
-        return [it.node for it in voters if not self._cluster.is_witness(it.node)]
+        return [voter.node for voter in voters if not self._cluster.is_witness(voter.node)]

@@ -103,7 +103,12 @@ def created_ms_of(der: bytes) -> int:
     """Return when the secret that owns a verified certificate was created, or 0 if that is not recorded."""
     extensions = x509.load_der_x509_certificate(der).extensions
     return next(
-        (int.from_bytes(it.value.public_bytes(), "big") for it in extensions if it.oid == CREATED_OID), 0
+        (
+            int.from_bytes(extension.value.public_bytes(), "big")
+            for extension in extensions
+            if extension.oid == CREATED_OID
+        ),
+        0,
     )
 
 

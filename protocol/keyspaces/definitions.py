@@ -247,7 +247,8 @@ def implicit_name_key(definition: KeyspaceDefinition) -> bytes:
 def are_builtin(definitions: Iterable[StoredDefinition]) -> bool:
     """Return whether all `definitions` are of coordinated keyspaces that peernode creates itself."""
     return all(
-        it.definition.name in BUILTIN_NAMES and it.definition.policy == COORDINATED for it in definitions
+        definition.definition.name in BUILTIN_NAMES and definition.definition.policy == COORDINATED
+        for definition in definitions
     )
 
 

@@ -79,7 +79,11 @@ class Epochs:
     def forced_at_ms(self, keyspace: int) -> dict[int, int]:
         """Return, for each epoch of a keyspace whose voters were installed by force, when that happened."""
         changes = self._changes.get(keyspace)
-        return {epoch: it.forced.at_ms for epoch, it in changes.items() if it.forced} if changes else {}
+        return (
+            {epoch: successor.forced.at_ms for epoch, successor in changes.items() if successor.forced}
+            if changes
+            else {}
+        )
 
     def after(self, voter_group: tuple[int, int]) -> list[tuple[int, int]]:
         """Return (keyspace, epoch) for each known later epoch of the group's keyspace. There may be gaps."""

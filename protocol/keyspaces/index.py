@@ -188,7 +188,7 @@ class Keyspaces:
         # Keys that an uninformed member wrote under the name must stay readable, by the implicit keyspace's id.
         self._name_by_id_text[id_text(define(name).id)] = name
         create = f"peernode keyspace create {quote(name)} --shards N"
-        kept = next((it for it in self.placed.values() if it.name == name), None)
+        kept = next((definition for definition in self.placed.values() if definition.name == name), None)
         self._reserved[name] = RequestError(
             "invalid",
             f"the sharded keyspace {name!r} was dropped, and its name cannot be used until it is created again",

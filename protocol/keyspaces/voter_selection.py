@@ -30,11 +30,11 @@ def validate_explicit_voters(candidates: list[VoterCandidate]) -> Voters | Reque
 
 def check_voter_set(candidates: list[VoterCandidate]) -> RequestError | None:
     """Return an error if a voter set has a majority of witnesses, a duplicate or an invalid size."""
-    witnesses = [it.name for it in candidates if it.is_witness]
+    witnesses = [candidate.name for candidate in candidates if candidate.is_witness]
     if 2 * len(witnesses) > len(candidates):
         text = f"witnesses alone would form a majority of the voters: {', '.join(witnesses)}"
         return RequestError("invalid", text, "name more full members than witnesses")
-    return check_voters(it.voter for it in candidates)
+    return check_voters(candidate.voter for candidate in candidates)
 
 
 def pick_voters(candidates: list[VoterCandidate]) -> Voters | RequestError:
@@ -44,15 +44,19 @@ def pick_voters(candidates: list[VoterCandidate]) -> Voters | RequestError:
     concurrently make the same choice. If the cluster has fewer than three potential voters, picks one, preferably
     this node.
     """
-    willing = prefer_full_members([it for it in candidates if it.is_willing], AUTOMATIC_VOTER_COUNT)
+    willing = prefer_full_members(
+        [candidate for candidate in candidates if candidate.is_willing], AUTOMATIC_VOTER_COUNT
+    )
     count = AUTOMATIC_VOTER_COUNT if len(willing) == AUTOMATIC_VOTER_COUNT else 1
-    eligible = [it for it in candidates if not it.ineligible_reason]
-    picked = prefer_full_members(sorted(eligible, key=lambda it: it.voter) if count > 1 else eligible, count)
+    eligible = [candidate for candidate in candidates if not candidate.ineligible_reason]
+    picked = prefer_full_members(
+        sorted(eligible, key=lambda candidate: candidate.voter) if count > 1 else eligible, count
+    )
     if len(picked) < count:
         text = f"{count} voters are needed, but only {len(picked)} of the members can be made voters now"
         hint = "peernode members shows the state of each member; use --voters to choose other or fewer voters"
         return RequestError("unavailable", text, hint, retryable=True)
-    return tuple(sorted(it.voter for it in picked))
+    return tuple(sorted(candidate.voter for candidate in picked))
 
 
 def prefer_full_members(candidates: list[VoterCandidate], size: int) -> list[VoterCandidate]:
@@ -60,6 +64,6 @@ def prefer_full_members(candidates: list[VoterCandidate], size: int) -> list[Vot
 
     Metered members come after all others.
     """
-    ranked = sorted(candidates, key=lambda it: (it.is_metered, it.is_witness))
-    surplus = [it for it in ranked if it.is_witness][size // 2 :]
-    return [it for it in ranked if it not in surplus][:size]
+    ranked = sorted(candidates, key=lambda candidate: (candidate.is_metered, candidate.is_witness))
+    surplus = [candidate for candidate in ranked if candidate.is_witness][size // 2 :]
+    return [candidate for candidate in ranked if candidate not in surplus][:size]

@@ -23,4 +23,6 @@ def references_of(rows: Iterable[Entry]) -> list[BlobRef]:
     entries = list(rows)
     if entries and entries[0].keyspace == SIBLINGS_KEYSPACE:
         entries = [version.entry for version in KeyVersions(entries).live]
-    return [ref for it in entries if not it.is_versioned and (ref := reference_in(it.value)) is not None]
+    return [
+        ref for entry in entries if not entry.is_versioned and (ref := reference_in(entry.value)) is not None
+    ]

@@ -118,7 +118,7 @@ class ChangeFeed(Component):
         counters = (
             counter_of(row) for row in self.replica.displaced_entries if row.keyspace == COUNTERS_KEYSPACE
         )
-        shrunk = [it for it in counters if it is not None and self._is_live_counter(it)]
+        shrunk = [entry for entry in counters if entry is not None and self._is_live_counter(entry)]
         for counter in shrunk:
             self.replica.force_watch_resync(turn, counter.keyspace)
         if self.watchers:
@@ -127,9 +127,13 @@ class ChangeFeed(Component):
             owners = RowOwners(
                 self.renderer.committed_reader, self.replica.digests.swept_ms, self.replica.displaced_entries
             )
-            entries = shrunk + [it for it in owners.user_changes(self._unreported()) if not is_internal(it)]
+            entries = shrunk + [
+                entry for entry in owners.user_changes(self._unreported()) if not is_internal(entry)
+            ]
             entries += map(user_entry_of, self._vanished_siblings())
-            entries[:0] = [it for block in self.replica.staging.committed_blocks for it in block.entries()]
+            entries[:0] = [
+                entry for block in self.replica.staging.committed_blocks for entry in block.entries()
+            ]
             if entries or heads:
                 self._append(turn, StoreChange(entries, heads, self.replica.digests.swept_ms))
 
@@ -188,15 +192,15 @@ class ChangeFeed(Component):
 
     def _vanished_siblings(self) -> list[Entry]:
         """Return the live versions that the last commit removed, although the node never had their delete."""
-        return [it for it in self.replica.displaced_entries if it.keyspace == SIBLINGS_KEYSPACE]
+        return [entry for entry in self.replica.displaced_entries if entry.keyspace == SIBLINGS_KEYSPACE]
 
     def _unreported(self) -> list[Entry]:
         """Return the last commit's entries, except tombstones that only confirm a reported expiry or delete."""
         swept_ms, entries = self.replica.digests.swept_ms, []
         already_dead = {
-            (it.keyspace, it.key)
-            for it in self.replica.displaced_entries
-            if is_deleted_or_expired(it, swept_ms)
+            (entry.keyspace, entry.key)
+            for entry in self.replica.displaced_entries
+            if is_deleted_or_expired(entry, swept_ms)
         }
         if not already_dead:
             return self.replica.committed_entries

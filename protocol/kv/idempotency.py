@@ -68,7 +68,7 @@ class ResultPool:
         cache.is_tracked = oldest_ms is not None
 
     def remove(self, cache: IdempotencyCache) -> None:
-        self._heap = [it for it in self._heap if it[-1] is not cache]
+        self._heap = [queued for queued in self._heap if queued[-1] is not cache]
         heapify(self._heap)
 
     def make_room(self, time_ms: int) -> None:
@@ -89,7 +89,9 @@ class IdempotencyCache:
     """
 
     def __init__(self, stored: dict[bytes, bytes], memory: StoreMemory) -> None:
-        results = {request_id: KeptResult.of(_decode(it), it) for request_id, it in stored.items()}
+        results = {
+            request_id: KeptResult.of(_decode(encoded), encoded) for request_id, encoded in stored.items()
+        }
         self._results = OrderedDict(sorted(results.items(), key=lambda item: item[1].at_ms))
         self._staged: list[bytes] = []
         self._evicted: list[bytes] = []

@@ -125,7 +125,9 @@ class KeyspaceAdmin(Component):
         candidates = self._definitions_of(drop.name)
         if drop.purge:
             name = self._keyspaces.normalize_name(drop.name)
-            candidates += [it for it in self._keyspaces.placed.values() if it.name == name]
+            candidates += [
+                definition for definition in self._keyspaces.placed.values() if definition.name == name
+            ]
         definition = next((candidate for candidate in candidates if candidate.id == drop.id), None)
         if definition is None:
             turn.reply_after_commit(drop.ref, unknown_keyspace_error(drop.name, drop.id))

@@ -271,7 +271,7 @@ class KeyWriter(Component):
     def _find_replicas(self, turn: Turn, acks: int) -> int:
         """Return how many peers can acknowledge a write, after asking for the relayed links that `acks` needs."""
         count = self._sync.replica_peer_count
-        relayed = sum(self._cluster.relayed_link(it) is not None for it in self._cluster.indirect_peers())
+        relayed = sum(self._cluster.relayed_link(node) is not None for node in self._cluster.indirect_peers())
         return count + self._cluster.link_to_replicas(acks - count + relayed, turn.now.mono_s)
 
     def wait_for_replicas(self, turn: Turn, request: WaitForReplicas) -> None:

@@ -44,12 +44,15 @@ class Bans:
     def live_secrets(self) -> dict[NodeId, int]:
         """Return the unretired secrets that this node has seen, each with the time of its creation or 0."""
         table = self._membership.table
-        records = [self._membership.record, *(it.record for it in (table.members | table.forgotten).values())]
+        records = [
+            self._membership.record,
+            *(member.record for member in (table.members | table.forgotten).values()),
+        ]
         below_root = {der for record in records for der in record.credential[-2:-1]}
         secrets = {secret: created_ms_of(der) for der in below_root if (secret := secret_of(der))}
         if self._config.secret_id:
             secrets[NodeId(self._config.secret_id)] = self._config.secret_created_ms
-        return {it: secrets[it] for it in sorted(secrets) if self._revocations.find(it) is None}
+        return {node: secrets[node] for node in sorted(secrets) if self._revocations.find(node) is None}
 
     def exposed_secrets(self) -> dict[NodeId, list[BanStatement]]:
         """Return the live secrets that are older than a ban, each with those bans."""
@@ -63,14 +66,22 @@ class Bans:
 
     def admitted_by_secret(self, secret: NodeId) -> dict[NodeId, str]:
         """Map each node that joined with a secret to the name of a member that was banned before, or to ""."""
-        bans = [(it.name, it.known and set(it.known)) for it in self.exposed_secrets().get(secret, ())]
+        bans = [
+            (statement.name, statement.known and set(statement.known))
+            for statement in self.exposed_secrets().get(secret, ())
+        ]
 
         def earlier_ban(node: NodeId) -> str:
             member = self._membership.table.find(node)
             name = member.record.name if member is not None else ""
             # A ban before 0.4 lists no nodes, which leaves only the name as evidence.
             return next(
-                (it for it, known in bans if (name == it if known is None else node not in known)), ""
+                (
+                    banned
+                    for banned, known in bans
+                    if (name == banned if known is None else node not in known)
+                ),
+                "",
             )
 
         return {node: earlier_ban(node) for node in sorted(admitted_by(secret, self.issuer_edges()))}
@@ -78,7 +89,10 @@ class Bans:
     def secrets_and_their_nodes(self, edges_by_node: EdgesByNode) -> list[NodeId]:
         """Return what a new ban lists as `known`."""
         secrets = self.live_secrets()
-        return [*secrets, *sorted({node for it in secrets for node in admitted_by(it, edges_by_node)})]
+        return [
+            *secrets,
+            *sorted({node for node_id in secrets for node in admitted_by(node_id, edges_by_node)}),
+        ]
 
     def issuer_edges(self) -> EdgesByNode:
         """Return the edges of this node, and of all listed and forgotten members that are not banned."""
@@ -92,7 +106,11 @@ class Bans:
     def _of_members(self) -> list[BanStatement]:
         """Return the revocations, except for those of secrets and of remote clients."""
         find, statements = self._membership.table.find, self._revocations.statements
-        return [it for it, _ in statements if it.known is not None or find(NodeId(it.node)) is not None]
+        return [
+            statement
+            for statement, _ in statements
+            if statement.known is not None or find(NodeId(statement.node)) is not None
+        ]
 
     def _is_older(self, secret: NodeId, created_ms: int, ban: BanStatement) -> bool:
         if ban.known is not None:

@@ -95,7 +95,8 @@ class ClientTickets:
                     (entry.value or b"")[:EXPIRY_BYTES]
                 )
         return [
-            ClientTicketRow(ticket_id, b"", max(it.values()), 0, tuple(it)) for ticket_id, it in uses.items()
+            ClientTicketRow(ticket_id, b"", max(used_ms.values()), 0, tuple(used_ms))
+            for ticket_id, used_ms in uses.items()
         ]
 
     def record_use(self, turn: Turn, row: ClientTicketRow, client: bytes) -> Entry:
@@ -116,7 +117,7 @@ class ClientTickets:
         prefix = KEY_PREFIX + id_prefix
         stored = self._store.scan(SYSTEM_KEYSPACE, prefix, None, corrupt=[])
         entries = (*stored, *self._replica.staged_in(SYSTEM_KEYSPACE))
-        newest = {it.key[len(prefix) :]: it for it in entries if it.key.startswith(prefix)}
+        newest = {entry.key[len(prefix) :]: entry for entry in entries if entry.key.startswith(prefix)}
         return {suffix: entry for suffix, entry in newest.items() if entry.value is not None}
 
 

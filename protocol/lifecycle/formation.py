@@ -133,12 +133,20 @@ class ClusterFormation(Component):
         )
 
     def _alive_peers(self) -> list[NodeId]:
-        return [node for node, it in self._membership.table.members.items() if it.state is MemberState.ALIVE]
+        return [
+            node
+            for node, member in self._membership.table.members.items()
+            if member.state is MemberState.ALIVE
+        ]
 
     def _existing_members(self) -> list[Member]:
         """Return the members, reachable or not, whose records prove that the cluster has been formed."""
         table = self._membership.table
-        return [it for it in (*table.members.values(), *table.forgotten.values()) if not it.record.forming]
+        return [
+            member
+            for member in (*table.members.values(), *table.forgotten.values())
+            if not member.record.forming
+        ]
 
     def _update_pulls(self, turn: Turn, node: NodeId) -> None:
         member = self._membership.table.members.get(node)

@@ -94,7 +94,9 @@ class KnownPeers(Component):
         members, banned = self._membership.table.members, self._membership.dialer.banned
         if self._first_sync.is_pending or (members and not self._has_stored_member):
             return None
-        ranked = sorted((it.state in GONE_STATES, node) for node, it in members.items() if node not in banned)
+        ranked = sorted(
+            (member.state in GONE_STATES, node) for node, member in members.items() if node not in banned
+        )
         return tuple(members[node].record.address for _, node in ranked[:KNOWN_PEERS_MAX])
 
     def on_durable(self, turn: Turn, commit_number: CommitNumber) -> None:
@@ -131,7 +133,7 @@ class KnownPeers(Component):
 
     def assume_start(self, start: Start) -> None:
         """Require a first sync like `discover`, for a node that only serves reads and can store nothing."""
-        has_seeds = any(it != self._membership.dialer.own_address for it in start.seeds)
+        has_seeds = any(seed != self._membership.dialer.own_address for seed in start.seeds)
         cause = self._first_sync_cause(start, has_seeds=has_seeds or bool(self._store.records(SEED_RECORD)))
         if cause is not None and not self._first_sync.is_pending:
             self._first_sync.assume(cause)
@@ -168,7 +170,7 @@ class KnownPeers(Component):
     def _make_room(self, turn: Turn, addresses: tuple[str, ...]) -> None:
         """Drop the seeds of earlier joins to make room for `addresses`, first those that have never answered."""
         seeds, configured = self._membership.dialer.seeds, self._configured_seeds()
-        earlier = [it for it in configured if it not in (*addresses, *self._start_seeds)]
+        earlier = [address for address in configured if address not in (*addresses, *self._start_seeds)]
         earlier.sort(key=lambda address: seeds[address].node is not None)
         for address in earlier[: max(0, len({*configured, *addresses}) - SEEDS_MAX)]:
             del seeds[address]
@@ -183,15 +185,15 @@ class KnownPeers(Component):
     def _on_resolved(self, turn: Turn, resolved: SeedsResolved) -> None:
         """Dial the seeds' addresses at which no live member is known, and stop dialing those that are gone."""
         dialer, members = self._membership.dialer, self._membership.table.members.values()
-        known = {it.record.address for it in members if it.state is MemberState.ALIVE}
+        known = {member.record.address for member in members if member.state is MemberState.ALIVE}
         known |= {dialer.own_address, *(dialer.seeds.keys() - self._resolved)}
         # A member may also respond at an address that it does not advertise. Its seed stays, to avoid another dial.
-        alive = {it.node for it in members if it.state is MemberState.ALIVE}
+        alive = {member.node for member in members if member.state is MemberState.ALIVE}
         answered = {address for address, seed in dialer.seeds.items() if seed.node in alive}
         others = [address for address in resolved.addresses if address not in known]
-        wanted = [it for it in others if it in answered] + [it for it in others if it not in answered][
-            :SEEDS_MAX
-        ]
+        wanted = [address for address in others if address in answered] + [
+            address for address in others if address not in answered
+        ][:SEEDS_MAX]
         for address in self._resolved.difference(wanted):
             del dialer.seeds[address]
         for address in wanted:

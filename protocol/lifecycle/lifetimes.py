@@ -142,7 +142,9 @@ class CredentialLifetimes(Component):
     def _shorten(self, now: Instant) -> None:
         self._offset_ms = offset_ms = self._time.time_ms(now) - self._uptime_ms(now)
         expiries = {validity: max(1, end_ms + offset_ms) for validity, end_ms in self._ends.items()}
-        self._directory.shorten({it: ms for it, ms in expiries.items() if ms < it.expires_ms - AHEAD_MAX_MS})
+        self._directory.shorten(
+            {validity: ms for validity, ms in expiries.items() if ms < validity.expires_ms - AHEAD_MAX_MS}
+        )
 
     def _share(self, turn: Turn) -> None:
         for validity in self._directory.shortened:

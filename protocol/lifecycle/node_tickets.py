@@ -75,13 +75,13 @@ class NodeTickets:
         if signed is None or not self._is_authentic(signed):
             return None
         terms = signed.terms
-        uses = sorted(self._entries(USE_PREFIX + ticket_id), key=lambda it: (it.hlc, it.key))
+        uses = sorted(self._entries(USE_PREFIX + ticket_id), key=lambda entry: (entry.hlc, entry.key))
         return SharedTicketRow(
             ticket_id,
             self._store.records(SECRET_HASH_RECORD).get(ticket_id, b""),
             terms.expires_ms,
             max(0, terms.uses - len(uses)),
-            tuple(it.key.removeprefix(USE_PREFIX + ticket_id) for it in uses),
+            tuple(entry.key.removeprefix(USE_PREFIX + ticket_id) for entry in uses),
             uses=terms.uses,
             public_key=terms.public_key,
             grant_key=terms.grant_key,
@@ -159,8 +159,10 @@ class NodeTickets:
     def _entries(self, prefix: bytes) -> list[Entry]:
         """Return the entries under a key prefix that are not deleted, whether staged or stored."""
         stored = self._store.scan(SYSTEM_KEYSPACE, prefix, None, corrupt=[])
-        newest = {it.key: it for it in (*stored, *self._replica.staged_in(SYSTEM_KEYSPACE))}
-        return [it for it in newest.values() if it.key.startswith(prefix) and it.value is not None]
+        newest = {entry.key: entry for entry in (*stored, *self._replica.staged_in(SYSTEM_KEYSPACE))}
+        return [
+            entry for entry in newest.values() if entry.key.startswith(prefix) and entry.value is not None
+        ]
 
     def _put(self, turn: Turn, key: bytes, value: bytes | None) -> Entry:
         return self._replica.put(turn, (SYSTEM_KEYSPACE, key), value, 0)

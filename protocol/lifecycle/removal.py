@@ -223,7 +223,9 @@ class MemberRemoval(Component):
         self, text: str, states: Container[MemberState] = frozenset(MemberState)
     ) -> Member | RequestError:
         """Find another member in one of `states` by its name, id or id prefix."""
-        members = {node: it for node, it in self._membership.table.members.items() if it.state in states}
+        members = {
+            node: member for node, member in self._membership.table.members.items() if member.state in states
+        }
         return self._find(text, members, with_own=MemberState.ALIVE in states)
 
     def _find(
@@ -282,20 +284,22 @@ class MemberRemoval(Component):
         self._refute_if_due(turn)
         if now_s < self._last_scan_s + SCAN_INTERVAL_S:
             return
-        voters = {voter.node for it in self._keyspaces.all() for voter in it.voters}
+        voters = {voter.node for definition in self._keyspaces.all() for voter in definition.voters}
         members = self._membership.table.members.values()
-        gone = [it for it in members if it.state in GONE_STATES and it.node not in voters]
+        gone = [member for member in members if member.state in GONE_STATES and member.node not in voters]
         gone.sort(key=lambda member: (-member.since_ms, member.node))
-        self._last_present_s = {it.node: self._last_present_s.get(it.node, self._last_scan_s) for it in gone}
+        self._last_present_s = {
+            member.node: self._last_present_s.get(member.node, self._last_scan_s) for member in gone
+        }
         self._last_scan_s = now_s
         # Check the monotonic clock too. `since_ms` is wall time, and that clock may have been behind then, or have
         # been set forward since.
         before_ms = min(turn.now.wall_ms, self._time.time_ms(turn.now)) - DEPARTED_KEPT_MS
         before_s = now_s - DEPARTED_KEPT_MS / 1000
         old = [
-            it
-            for it in gone[:DEPARTED_MAX]
-            if it.since_ms < before_ms and self._last_present_s[it.node] < before_s
+            member
+            for member in gone[:DEPARTED_MAX]
+            if member.since_ms < before_ms and self._last_present_s[member.node] < before_s
         ]
         self._forget_and_announce(turn, old + gone[DEPARTED_MAX:])
 

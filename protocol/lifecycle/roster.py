@@ -174,7 +174,11 @@ class Roster(Component):
     def unlisted(self) -> dict[NodeId, RosterEntry]:
         """Return the members of the roster that the member table has dropped."""
         entries = self._current_entries(()).items()
-        return {node: it for node, it in entries if it.removed_s is None and node not in self._table.members}
+        return {
+            node: entry
+            for node, entry in entries
+            if entry.removed_s is None and node not in self._table.members
+        }
 
     def peer_count(self) -> int:
         """Return how many other members are expected to run or to return, including those that have just joined."""
@@ -233,7 +237,7 @@ class Roster(Component):
                 entries[node] = self._entries[node] = self._removed(replace(entry, record_version=version))
                 news.append((node, run, incarnation))
         if news:
-            turn.send([it for it in self._membership.dialer.links() if it != source], Dismissed(news))
+            turn.send([link for link in self._membership.dialer.links() if link != source], Dismissed(news))
             if source is None or not self._disk.state.unwritable_reason:
                 self._save(turn)
 
@@ -249,7 +253,7 @@ class Roster(Component):
                     self._entries[node] if member is None else self._entry_of(member, node in heard)
                 )
         # A machine that was reinstalled has a new id. Two machines that are heard under one name both stay.
-        new_names = {entries[it].name for it in heard if it in entries and not entries[it].was_heard}
+        new_names = {entries[node].name for node in heard if node in entries and not entries[node].was_heard}
         for node, entry in entries.items():
             is_replaced = entry.name in new_names or (entry.name == self._config.name and not entry.was_heard)
             if is_replaced and node not in heard and entry.removed_s is None:
@@ -270,10 +274,12 @@ class Roster(Component):
 
     def _drop_excess(self) -> None:
         """Drop old tombstones, and the members that have been away longest if there are too many."""
-        unlisted = [(node, it) for node, it in self._entries.items() if node not in self._table.members]
-        away = sorted((it.away_from_s or 0.0, node) for node, it in unlisted if it.removed_s is None)
-        removed = sorted((it.removed_s, node) for node, it in unlisted if it.removed_s is not None)
-        expired = [it for it in removed if it[0] < self._clocks.observed_s - ROSTER_REMOVED_KEPT_S]
+        unlisted = [(node, entry) for node, entry in self._entries.items() if node not in self._table.members]
+        away = sorted((entry.away_from_s or 0.0, node) for node, entry in unlisted if entry.removed_s is None)
+        removed = sorted((entry.removed_s, node) for node, entry in unlisted if entry.removed_s is not None)
+        expired = [
+            removal for removal in removed if removal[0] < self._clocks.observed_s - ROSTER_REMOVED_KEPT_S
+        ]
         for _, node in (*away[:-ROSTER_UNLISTED_MAX], *removed[:-DEPARTED_MAX], *expired):
             self._entries.pop(node, None)
         self._heard_s = {node: at_s for node, at_s in self._heard_s.items() if node in self._entries}
@@ -287,7 +293,9 @@ class Roster(Component):
         # After a pause, members count as heard until the failure detector has had time to miss them.
         is_stale = now.mono_s < self._woke_s + SETTLE_S
         self._heard_s |= {
-            it: now.mono_s for it in heard if not (is_stale and it in before and before[it].is_present)
+            node: now.mono_s
+            for node in heard
+            if not (is_stale and node in before and before[node].is_present)
         }
         is_chain = self._membership.dialer.overlay.is_mesh and not all(
             map(self._membership.dialer.direct_link, heard)
@@ -325,7 +333,7 @@ class Roster(Component):
             clocks.cut_off_s = 0.0
         if heard:
             members = self._table.members
-            if any(it in before and before[it].record_version[0] == members[it].run for it in heard):
+            if any(node in before and before[node].record_version[0] == members[node].run for node in heard):
                 self._take_back_time_alone(now)
             clocks.alone_from_s = None
         elif clocks.alone_from_s is None:
@@ -334,10 +342,14 @@ class Roster(Component):
     def _appears_cut_off(self, heard: Collection[NodeId]) -> bool:
         """Return whether this node's own network is the likely reason why it misses the members."""
         members = self._table.members.values()
-        hubs = [it for it in members if not it.record.is_behind_nat and not it.record.departed]
-        if self._clocks.is_site and any(it.removed_s is None for it in self._entries.values()):
-            return not heard or (bool(hubs) and not any(it.node in heard for it in hubs))
-        return not heard and self._membership.is_isolated and any(it.state not in GONE_STATES for it in hubs)
+        hubs = [
+            member for member in members if not member.record.is_behind_nat and not member.record.departed
+        ]
+        if self._clocks.is_site and any(entry.removed_s is None for entry in self._entries.values()):
+            return not heard or (bool(hubs) and not any(hub.node in heard for hub in hubs))
+        return (
+            not heard and self._membership.is_isolated and any(hub.state not in GONE_STATES for hub in hubs)
+        )
 
     def _take_back_time_alone(self, now: Instant) -> None:
         """Set observed time back to when this node last heard a member, and end the absences that began since."""
@@ -403,8 +415,8 @@ class Roster(Component):
             return False
         if self._entries != self._stored:
             return True
-        expected = [it for it in self._entries.values() if it.removed_s is None]
-        interval_s = inf if all(it.is_present for it in expected) else self._saved_s - self._changed_s
+        expected = [entry for entry in self._entries.values() if entry.removed_s is None]
+        interval_s = inf if all(entry.is_present for entry in expected) else self._saved_s - self._changed_s
         return bool(expected) and now_s >= self._saved_s + min(interval_s, ROSTER_SAVE_S)
 
     def _save(self, turn: Turn) -> None:

@@ -56,14 +56,20 @@ class UserTickets:
     def listed(self) -> Iterator[UserTicketRow]:
         for user in self._directory.users():
             uses = self._uses(user)
-            yield from (self._as_row(user, it, uses[it.id]) for it in _tickets_of(user))
+            yield from (
+                self._as_row(user, credential, uses[credential.id]) for credential in _tickets_of(user)
+            )
 
     def has_received(self, ticket_id: bytes) -> bool:
         """Return whether this node holds a ticket. A password's id gives False, so joiners cannot test guesses."""
         return ticket_id in self._directory.ticket_rows
 
     def has_live(self, time_ms: int) -> bool:
-        return any(time_ms < it.expires_ms for user in self._directory.users() for it in _tickets_of(user))
+        return any(
+            time_ms < credential.expires_ms
+            for user in self._directory.users()
+            for credential in _tickets_of(user)
+        )
 
     def is_revoked(self, client: bytes) -> bool:
         """Return whether a client was revoked, with `user revoke` or with the cluster key."""
@@ -105,14 +111,14 @@ class UserTickets:
 
     def _uses(self, user: User) -> defaultdict[bytes, set[bytes]]:
         """Return the clients of each of a user's tickets, including revoked ones and those not durable yet."""
-        staged = (it.credential for it in self._writer.staged.values() if it.credential is not None)
+        staged = (row.credential for row in self._writer.staged.values() if row.credential is not None)
         uses = defaultdict(set)
         for credential in (*self._directory.credentials_given_to(user.name), *staged):
             uses[credential.ticket].add(credential.id)
         return uses
 
     def _find_use(self, use: AccessRow) -> bytes | None:
-        staged = (row_id for row_id, it in self._writer.staged.items() if it.credential == use.credential)
+        staged = (row_id for row_id, row in self._writer.staged.items() if row.credential == use.credential)
         return next(iter((*self._directory.find_addition(use), *staged)), None)
 
     def _entry(self, row_id: bytes) -> Entry | None:
@@ -120,7 +126,9 @@ class UserTickets:
 
 
 def _tickets_of(user: User) -> Iterator[UserCredential]:
-    return (it for it in user.credentials.values() if it.kind is CredentialKind.TICKET)
+    return (
+        credential for credential in user.credentials.values() if credential.kind is CredentialKind.TICKET
+    )
 
 
 def _use_of(row: UserTicketRow, client: bytes, author: RowAuthor | None = None) -> AccessRow:

@@ -84,7 +84,7 @@ class AccessWriter(Component):
                 for row_id, row in self.staged.items()
                 if is_staged((SYSTEM_KEYSPACE, KEY_PREFIX + row_id))
             }
-            self._staged_subjects = {it for row in self.staged.values() for it in _subjects(row)}
+            self._staged_subjects = {subject for row in self.staged.values() for subject in _subjects(row)}
             self._store_waiting(turn)
 
     def on_commit_failed(self, turn: Turn, error: RequestError) -> None:

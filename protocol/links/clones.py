@@ -149,7 +149,9 @@ class CloneGuard(Component):
         now_s = turn.now.mono_s
         contest = self._contests.get(node)
         if contest is None or contest.incumbent_run != incumbent_run:
-            self._contests = {key: it for key, it in self._contests.items() if self._incumbent_run(key)}
+            self._contests = {
+                key: contest for key, contest in self._contests.items() if self._incumbent_run(key)
+            }
             contest = self._contests[node] = Contest(incumbent_run)
         rival = contest.rivals.setdefault(run, Rival(now_s))
         if len(contest.rivals) > RIVALS_MAX:

@@ -54,7 +54,7 @@ class MessageSigner:
             ):
                 progress.report()
                 partly_signed[position] = self.sign(effect)
-        return [self.sign(it) if isinstance(it, _UNSIGNED) else it for it in partly_signed]
+        return [self.sign(effect) if isinstance(effect, _UNSIGNED) else effect for effect in partly_signed]
 
     def sign(self, effect: Effect | Outgoing | SendAndClose) -> Effect:
         """Turn an `Outgoing` into a signed `Send`, and a `SendAndClose` into a `Disconnect`.

@@ -41,7 +41,7 @@ def host_of(address: str) -> str:
 
 def public_first(*addresses: str) -> list[str]:
     """Return the addresses without duplicates, with the public ones first, since those work from any network."""
-    return sorted(dict.fromkeys(addresses), key=lambda it: is_private(host_of(it)))
+    return sorted(dict.fromkeys(addresses), key=lambda address: is_private(host_of(address)))
 
 
 def dialed_alias(dialer: Dialer, member: Member) -> str | None:
@@ -50,7 +50,10 @@ def dialed_alias(dialer: Dialer, member: Member) -> str | None:
     if active is None or member.is_dialable:
         return None
     seeds = (address for address, seed in dialer.seeds.items() if seed.node == member.node)
-    return next((it for it in (active.address, *seeds) if it not in (None, member.record.address)), None)
+    return next(
+        (address for address in (active.address, *seeds) if address not in (None, member.record.address)),
+        None,
+    )
 
 
 def report_alias(turn: Turn, dialer: Dialer, member: Member, failed: DialFailed) -> None:

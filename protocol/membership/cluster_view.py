@@ -73,7 +73,7 @@ class ClusterView:
         """Return the other members that may hold more of this store than a copy does, or None if none is known."""
         peers = [self._table.members[node] for node in self.lasting_data_peers()]
         return (
-            {it.node for it in peers if not (it.state is MemberState.ALIVE and it.record.is_filling)}
+            {peer.node for peer in peers if not (peer.state is MemberState.ALIVE and peer.record.is_filling)}
             if peers
             else None
         )
@@ -161,9 +161,9 @@ class ClusterView:
     def members_below(self, version: int) -> list[str]:
         """Return the names of the live members that do not support a protocol version."""
         return [
-            it.record.name
-            for it in self._table.members.values()
-            if it.record.protocol_max < version and it.state not in GONE_STATES
+            member.record.name
+            for member in self._table.members.values()
+            if member.record.protocol_max < version and member.state not in GONE_STATES
         ]
 
     def replicas_below(self, version: int) -> list[str]:
@@ -171,12 +171,14 @@ class ClusterView:
 
         A dead member may return with its store, so only members that have left are excluded.
         """
-        replicas = (it for it in self._table.members.values() if it.state is not MemberState.LEFT)
-        return [self.label_of(it.node) for it in replicas if it.record.protocol_max < version]
+        replicas = (member for member in self._table.members.values() if member.state is not MemberState.LEFT)
+        return [self.label_of(member.node) for member in replicas if member.record.protocol_max < version]
 
     def members_supporting(self, version: int) -> set[NodeId]:
         """Return this node, and the live members that support a protocol version."""
-        return {self._me} | {it.node for it in self.expected_peers() if it.record.protocol_max >= version}
+        return {self._me} | {
+            member.node for member in self.expected_peers() if member.record.protocol_max >= version
+        }
 
     # Links and addresses
 
@@ -203,7 +205,7 @@ class ClusterView:
 
     def link_to_replicas(self, count: int, now_s: float) -> int:
         """Keep links to up to `count` indirect peers that store data. Return how many of those are not open yet."""
-        peers = [it for it in self.indirect_peers() if not self._table.members[it].record.witness]
+        peers = [node for node in self.indirect_peers() if not self._table.members[node].record.witness]
         peers.sort(key=lambda node: self.relayed_link(node) is None)
         return sum(self._membership.dialer.link_for(node, now_s) is None for node in peers[: max(0, count)])
 
@@ -262,19 +264,23 @@ class ClusterView:
 
         With `for_users`, members of a version without users are left out. Members behind NAT come last.
         """
-        alive = (it for it in self._table.members.values() if it.state is MemberState.ALIVE)
-        alive = (it for it in alive if it.record.knows_users or not for_users)
-        serving = [it for it in alive if not it.record.witness and it.record.protocol_max >= version_min]
-        serving.sort(key=lambda it: it.record.is_behind_nat)
+        alive = (member for member in self._table.members.values() if member.state is MemberState.ALIVE)
+        alive = (member for member in alive if member.record.knows_users or not for_users)
+        serving = [
+            member
+            for member in alive
+            if not member.record.witness and member.record.protocol_max >= version_min
+        ]
+        serving.sort(key=lambda member: member.record.is_behind_nat)
         return [address for member in serving for address in self._addresses_of(member)]
 
     def hubs_first(self, addresses: Iterable[str]) -> list[str]:
         """Order the addresses for a ticket. If this node is behind NAT, those of members that are not come first."""
         if not self._membership.record.is_behind_nat:
             return list(addresses)
-        hubs = (it for it in self.expected_peers() if not it.record.is_behind_nat)
+        hubs = (member for member in self.expected_peers() if not member.record.is_behind_nat)
         of_hubs = {address for hub in hubs for address in self._addresses_of(hub)}
-        return sorted(public_first(*addresses), key=lambda it: it not in of_hubs)
+        return sorted(public_first(*addresses), key=lambda address: address not in of_hubs)
 
     def _addresses_of(self, member: Member) -> list[str]:
         """Return a member's advertised address and its aliases, with the public ones first.

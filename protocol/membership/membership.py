@@ -138,7 +138,7 @@ class Membership(Component):
         return {
             Probed: self.on_probe_answered,
             DialFailed: self.on_dial_failed,
-            AddressChanged: lambda turn, it: self.on_address_changed(turn, it.address),
+            AddressChanged: lambda turn, change: self.on_address_changed(turn, change.address),
         }
 
     def message_handlers(self) -> Mapping[type[Payload], MessageHandler]:
@@ -372,7 +372,9 @@ class Membership(Component):
                 else:
                     others.append(member)
         return (
-            linked.union(it.node for it in self._detector.heard_by_peers(others, now)) if others else linked
+            linked.union(member.node for member in self._detector.heard_by_peers(others, now))
+            if others
+            else linked
         )
 
     def is_member(self, node: NodeId) -> bool:

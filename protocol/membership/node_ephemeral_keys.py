@@ -73,14 +73,17 @@ class EphemeralOwners(Component):
 
     def liveness(self) -> dict[NodeId, int]:
         """Return a snapshot of the run id and the seconds of silence of every live node."""
-        others = {node: _encode_liveness(it, self._silence_s(it)) for node, it in self._table.members.items()}
+        others = {
+            node: _encode_liveness(member, self._silence_s(member))
+            for node, member in self._table.members.items()
+        }
         return dict([self._me]) | {node: liveness for node, liveness in others.items() if liveness}
 
     def changed_between(self, before: LivenessByNode, after: LivenessByNode) -> list[Entry]:
         """Return the ephemeral entries that are visible under exactly one of two liveness snapshots."""
         changed = {node for node, _ in before.items() ^ after.items()}
         transitions = [
-            [unpack_run_and_silence(it.get(node, 0)) for it in (before, after)] for node in changed
+            [unpack_run_and_silence(by_node.get(node, 0)) for by_node in (before, after)] for node in changed
         ]
         if not transitions:
             return []
@@ -99,8 +102,12 @@ class EphemeralOwners(Component):
     def shortest_own_silence_s(self) -> float:
         """Return the shortest silence timeout of the stored keys that this run owns, or infinity."""
         entries = self._scan_ephemeral(ephemeral_expiry(0, 1) - 1, COUNTER_MAX)
-        own = (it for it in entries if it.is_ephemeral and (it.node, it.run_and_silence[0]) == self._me)
-        return next((it.run_and_silence[1] for it in own), inf)
+        own = (
+            entry
+            for entry in entries
+            if entry.is_ephemeral and (entry.node, entry.run_and_silence[0]) == self._me
+        )
+        return next((entry.run_and_silence[1] for entry in own), inf)
 
     def _liveness_of(self, node: NodeId) -> int:
         if node == self._me[0]:

@@ -221,7 +221,7 @@ class MemberTable:
         """Return whether a member is dead, has left or was removed, and a present one has its name."""
         if self.is_expected(member.node):
             return False
-        names = (it.record.name for it in self.members.values() if it.state not in GONE_STATES)
+        names = (other.record.name for other in self.members.values() if other.state not in GONE_STATES)
         return member.record.name == own_name or member.record.name in names
 
     def label_of(self, member: Member, own_name: str) -> str:

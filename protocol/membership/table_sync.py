@@ -67,7 +67,9 @@ class TableSync:
         else:
             turn.send((link,), TableDigest(self._table.bucket_hashes(), b"", is_response=False))
         if forgotten := self._table.forgotten.values():
-            turn.send((link,), ForgottenBefore([(it.node, *it.record_version) for it in forgotten]))
+            turn.send(
+                (link,), ForgottenBefore([(member.node, *member.record_version) for member in forgotten])
+            )
 
     def on_link_down(self, link: LinkId) -> None:
         self._resyncs.pop(link, None)

@@ -62,9 +62,9 @@ class TagManager(Component):
         self._configured, self._membership = dict(configured), membership
         stored_overrides = _decoder.decode(stored) if stored is not None else {}
         self._overrides = {
-            key: it
-            for key, it in stored_overrides.items()
-            if self._configured.get(key) in (None, it.configured)
+            key: override
+            for key, override in stored_overrides.items()
+            if self._configured.get(key) in (None, override.configured)
         }
         self._has_dropped = len(self._overrides) < len(stored_overrides)
         self._staged: dict[CommitNumber, Overrides] = {}
@@ -89,7 +89,9 @@ class TagManager(Component):
             configured = self._configured.get(key, earlier.configured if earlier is not None else None)
             if value is not None or configured is not None:
                 after[key] = TagOverride(value, configured)
-        removed = [key for key, it in after.items() if it.value is None and key not in self._configured]
+        removed = [
+            key for key, override in after.items() if override.value is None and key not in self._configured
+        ]
         # Bound these removals: they matter only if a later start sets the tag again.
         for key in removed[:-TAGS_MAX]:
             del after[key]

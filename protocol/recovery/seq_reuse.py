@@ -116,9 +116,9 @@ class SeqReuseRepair:
         stored = self._store.by_origin(self._start_origin, self._start_head, corrupt=[])
         entries = [entry for entry in stored if not self._replica.is_staged((entry.keyspace, entry.key))]
         entries += [
-            it
-            for it in self._replica.staged_entries()
-            if it.origin == self._start_origin and it.seq > self._start_head
+            entry
+            for entry in self._replica.staged_entries()
+            if entry.origin == self._start_origin and entry.seq > self._start_head
         ]
         valid = [entry for entry in entries if not self._replica.retractions.is_retracted(entry)]
         return sorted(valid, key=lambda entry: (entry.hlc, entry.seq))

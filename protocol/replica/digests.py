@@ -352,7 +352,9 @@ class StoreDigests:
         theirs = _split_hashes(hashes)
         if len(ours) != len(theirs):
             ours, theirs = fold(ours), fold(theirs)
-        return {it for it in range(ROW_BUCKETS) if ours[it % len(ours)] != theirs[it % len(ours)]}
+        return {
+            bucket for bucket in range(ROW_BUCKETS) if ours[bucket % len(ours)] != theirs[bucket % len(ours)]
+        }
 
     def scrub_step(
         self, store: Store, staged: Iterable[Entry], dropped: Iterable[FullKey]
@@ -530,7 +532,7 @@ def _net_changes(added: list[Entry], removed: list[Entry]) -> tuple[list[Entry],
     by_id = dict(zip(map(id, added), added, strict=True))
     if len(by_id) < len(added):  # a rollback has added an entry again
         return added, removed
-    removed = [it for it in removed if it.expires_ms or by_id.pop(id(it), None) is None]
+    removed = [entry for entry in removed if entry.expires_ms or by_id.pop(id(entry), None) is None]
     return list(by_id.values()), removed
 
 

@@ -65,7 +65,11 @@ class Floors(Component):
     def of(self, keyspace: int, *, is_durable: bool = False) -> int:
         """Return the floor of a keyspace, or 0 if it has none."""
         by_epoch = (self._durable if is_durable else self._staged).floors.get(keyspace)
-        return max(self.capped(Floor(keyspace, *it)) for it in by_epoch.items()) if by_epoch else 0
+        return (
+            max(self.capped(Floor(keyspace, *epoch_floor)) for epoch_floor in by_epoch.items())
+            if by_epoch
+            else 0
+        )
 
     def reached(self, keyspace: int) -> int:
         """Return the timestamp up to which this node has applied every delete in a keyspace."""
@@ -82,7 +86,9 @@ class Floors(Component):
         promised = self._staged.closed.get(keyspace, 0)
         if not (forced := self._epochs.forced_at_ms(keyspace)):
             return promised
-        return max([promised, *(floor_at(ms) for it, ms in forced.items() if it <= epoch)])
+        return max(
+            [promised, *(floor_at(ms) for forced_epoch, ms in forced.items() if forced_epoch <= epoch)]
+        )
 
     def covers(self, full_key: FullKey, timestamp: int) -> bool:
         """Return whether a write to a key at `timestamp` is at or below the floor, and may have been deleted since.
@@ -95,19 +101,24 @@ class Floors(Component):
         return timestamp > self.reached(full_key[0]) or self._look_up(full_key) is None
 
     def covers_any(self, entries: Iterable[Entry]) -> bool:
-        return self.has_any and any(self.covers((it.keyspace, it.key), it.hlc) for it in entries)
+        return self.has_any and any(self.covers((entry.keyspace, entry.key), entry.hlc) for entry in entries)
 
     def describe(self) -> tuple[Floor, ...]:
         """Return the durable floor and the current epoch of each keyspace that has a floor or was forced."""
-        forced = (it for it, _ in self._epochs.reconfigured() if self._epochs.forced_at_ms(it))
+        forced = (
+            keyspace for keyspace, _ in self._epochs.reconfigured() if self._epochs.forced_at_ms(keyspace)
+        )
         return tuple(
-            Floor(it, self._epochs.current(it), self.of(it, is_durable=True))
-            for it in sorted({*self._durable.floors, *forced})
+            Floor(keyspace, self._epochs.current(keyspace), self.of(keyspace, is_durable=True))
+            for keyspace in sorted({*self._durable.floors, *forced})
         )
 
     def may_be_too_high(self, described: Iterable[Floor]) -> bool:
         """Return whether a peer knows later voters, which may have been forced, of a keyspace with a floor."""
-        return any(it.epoch > self._epochs.current(it.keyspace) and self.of(it.keyspace) for it in described)
+        return any(
+            floor.epoch > self._epochs.current(floor.keyspace) and self.of(floor.keyspace)
+            for floor in described
+        )
 
     def raise_to(
         self, turn: Turn, keyspace: int, epoch: int, timestamp: int, *, is_reached: bool = True
@@ -116,7 +127,11 @@ class Floors(Component):
         floor = self.capped(Floor(keyspace, epoch, timestamp))
         floors, reached = self._staged.floors, self.reached(keyspace)
         if floor > self.of(keyspace):
-            later = {it: old for it, old in floors.get(keyspace, {}).items() if it > epoch}
+            later = {
+                later_epoch: old
+                for later_epoch, old in floors.get(keyspace, {}).items()
+                if later_epoch > epoch
+            }
             floors = floors | {keyspace: later | {epoch: timestamp}}
         if floor > reached:
             all_reached = self._staged.reached | {keyspace: floor if is_reached else reached}

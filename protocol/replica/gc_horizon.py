@@ -115,7 +115,9 @@ class GcHorizons:
     """
 
     def __init__(self, store: Store, tombstone_age_s: float, collection_rules: CollectionGcRules) -> None:
-        stored = (msgspec.msgpack.decode(it, type=Horizon) for it in store.records(HORIZON_RECORD).values())
+        stored = (
+            msgspec.msgpack.decode(record, type=Horizon) for record in store.records(HORIZON_RECORD).values()
+        )
         self.by_keyspace = {horizon.keyspace: horizon for horizon in stored}
         self.gc_keyspaces: set[int] = set()
         """The keyspaces for which any node has enabled tombstone GC."""

@@ -25,7 +25,7 @@ class HeldSeqs:
     """The sequence numbers that a receiver has listed in `Pull.held`."""
 
     def __init__(self, parts: Iterable[ManifestPart] = ()) -> None:
-        self._bounds = {(NodeId(it.node), it.lineage): list(accumulate(it.deltas)) for it in parts}
+        self._bounds = {(NodeId(part.node), part.lineage): list(accumulate(part.deltas)) for part in parts}
 
     def includes(self, entry: Entry) -> bool:
         return bool(self._bounds) and bisect_right(self._bounds.get(entry.origin, ()), entry.seq) % 2 == 1

@@ -93,7 +93,7 @@ class LostKeys:
             self._store(turn, set(), has_more=False)
 
     def _still_lost(self, keys: set[FullKey]) -> set[FullKey]:
-        return {it for it in keys - self.acknowledged if not self._is_stored(it)}
+        return {full_key for full_key in keys - self.acknowledged if not self._is_stored(full_key)}
 
     def _store(self, turn: Turn, keys: set[FullKey], has_more: bool) -> None:
         named = sorted(keys)[:LOST_KEYS_MAX]

@@ -106,7 +106,7 @@ class ManifestCheck:
     """
 
     def __init__(self, seq_sum: int, max_seqs: dict[Origin, int], staged: Iterable[Entry]) -> None:
-        self.missing_sum = seq_sum - sum(it.seq for it in staged)
+        self.missing_sum = seq_sum - sum(entry.seq for entry in staged)
         """The sum of the numbers that have not been read. It is negative if unexpected ones have been."""
         self.max_seqs = max_seqs
         self._ignored: dict[Origin, set[int]] = {}

@@ -113,7 +113,7 @@ def _with_newest(replica: MergeTarget, entries: list[Entry]) -> Iterable[tuple[E
         return chain.from_iterable(map(_with_newest, repeat(replica), parts))
     found: list[Entry | None] = []
     for keyspace, adjacent in groupby(entries, _keyspace_of):
-        found += replica.newest_many(keyspace, [it.key for it in adjacent])
+        found += replica.newest_many(keyspace, [entry.key for entry in adjacent])
     return zip(entries, found, strict=True)
 
 

@@ -52,7 +52,8 @@ class AdoptedKey(NamedTuple):
     def may_hide_rows(self) -> bool:
         """Whether the upload may have made the key's entry inconsistent with its counter or collection rows."""
         return self.sibling_tag is None and any(
-            it.keyspace != self.full_key[0] or it.refreshes or it.value is None for it in self.entries
+            entry.keyspace != self.full_key[0] or entry.refreshes or entry.value is None
+            for entry in self.entries
         )
 
 
@@ -96,4 +97,4 @@ class MergeObservers:
         self.resurrected = self._overriding(MergeObserver.on_resurrected)
 
     def _overriding(self, hook: Callable[..., None]) -> tuple[MergeObserver, ...]:
-        return tuple(it for it in self._all if getattr(type(it), hook.__name__) is not hook)
+        return tuple(observer for observer in self._all if getattr(type(observer), hook.__name__) is not hook)

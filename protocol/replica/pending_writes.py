@@ -80,12 +80,12 @@ class StagedEntries:
         entry, blocks = self.by_full_key.get(full_key), self.blocks
         if entry is not None or not blocks or full_key in self.dropped:
             return entry
-        index = bisect_left(blocks, full_key, key=lambda it: (it[1].keyspace, it[1].keys[-1]))
+        index = bisect_left(blocks, full_key, key=lambda staged: (staged[1].keyspace, staged[1].keys[-1]))
         return blocks[index][1].get(*full_key) if index < len(blocks) else None
 
     def entries(self, keyspace: int | None = None) -> list[Entry]:
         """Return the newest staged entry of each key in `keyspace`, or in all keyspaces."""
-        entries = [it for it in self.by_full_key.values() if keyspace in (None, it.keyspace)]
+        entries = [entry for entry in self.by_full_key.values() if keyspace in (None, entry.keyspace)]
         for _, block in self.blocks:
             if keyspace in (None, block.keyspace):
                 for entry in block.entries():
@@ -156,7 +156,7 @@ class StagedEntries:
             self._groups = None
         if not self.system_keys:
             return []
-        system_keys = [it.key for it in entries if it.keyspace == SYSTEM_KEYSPACE]
+        system_keys = [entry.key for entry in entries if entry.keyspace == SYSTEM_KEYSPACE]
         self.system_keys -= {key for key in system_keys if (SYSTEM_KEYSPACE, key) not in by_full_key}
         return system_keys
 
@@ -226,7 +226,11 @@ class PendingCommit(msgspec.Struct):
 
     @property
     def new_entries(self) -> list[Entry]:
-        return [it for it in self.entries if it not in self.duplicates] if self.duplicates else self.entries
+        return (
+            [entry for entry in self.entries if entry not in self.duplicates]
+            if self.duplicates
+            else self.entries
+        )
 
 
 class CommitQueue:

@@ -53,7 +53,9 @@ class RecordTable:
 
     def on_durable(self, commit_number: CommitNumber) -> None:
         if self._staged:
-            self._staged = {number: it for number, it in self._staged.items() if number > commit_number}
+            self._staged = {
+                number: records for number, records in self._staged.items() if number > commit_number
+            }
 
     def on_commit_failed(self) -> None:
         self._unstaged, self._staged = {}, {}

@@ -64,11 +64,15 @@ class Retractions:
 
         Each (writer id, timestamp) pair in `cutoffs` withdraws that writer's entries with later timestamps.
         """
-        news = [(it, cutoff) for it, cutoff in cutoffs if cutoff < self._cutoffs.get((node, it), inf)]
+        news = [
+            (lineage, cutoff)
+            for lineage, cutoff in cutoffs
+            if cutoff < self._cutoffs.get((node, lineage), inf)
+        ]
         if not news:
             return False
         self._announced |= {(node, lineage): cutoff for lineage, cutoff in sorted(news, reverse=True)}
-        origins, before = sorted(it for it in self._announced if it[0] == node), self.change_count
+        origins, before = sorted(origin for origin in self._announced if origin[0] == node), self.change_count
         for origin in origins[:-RETRACTIONS_MAX]:  # keep only the newest lineages, as the author does
             del self._announced[origin]
         self._update(*origins)
@@ -93,7 +97,11 @@ class Retractions:
     def newest(self) -> list[tuple[NodeId, int, int]]:
         """Return (node, writer id, cutoff) for each node's newest withdrawals, as many as it may announce."""
         by_node = groupby(sorted(self._cutoffs), key=lambda origin: origin[0])
-        return [(*it, self._cutoffs[it]) for _, origins in by_node for it in list(origins)[-RETRACTIONS_MAX:]]
+        return [
+            (*origin, self._cutoffs[origin])
+            for _, origins in by_node
+            for origin in list(origins)[-RETRACTIONS_MAX:]
+        ]
 
     @property
     def earliest_cutoff(self) -> int:

@@ -68,7 +68,7 @@ class StandIns:
         That happens only while the vector has room.
         """
         room = max(0, ORIGINS_MAX // 2 - len(self._versions.checkpoints.heads))
-        for origin in [it for it in origins if it in self.unannounced][:room]:
+        for origin in [origin for origin in origins if origin in self.unannounced][:room]:
             head = self._announced_heads[origin] = self.head_for(origin)
             self._versions.advance(turn, self.stand_in_of(origin), head)
             del self.unannounced[origin]
@@ -135,7 +135,7 @@ class StandIns:
         """Return the origin whose entries a stand-in announces, or the stand-in itself if that is unknown."""
         (node, lineage), vector = stand_in, self._versions.vector
         if len(self._origins_by_prefix) != len(vector):
-            self._origins_by_prefix = {(_prefix_of(it[0]), it[1]): it for it in vector}
+            self._origins_by_prefix = {(_prefix_of(origin[0]), origin[1]): origin for origin in vector}
         return self._origins_by_prefix.get(
             (node[len(STAND_IN_PREFIX) : -HOLDER_HASH_BYTES], lineage), stand_in
         )

@@ -270,4 +270,4 @@ def holds_keys(store: Store, keyspace: int) -> bool:
 def first_present(store: Store, keyspace: int, time_ms: int, count: int) -> Iterable[Entry]:
     """Return the first `count` entries that `Store.scan_present` finds, not counting its samples of tombstones."""
     entries = store.scan_present(keyspace, b"", None, time_ms, [])
-    return islice((it for it in entries if it.value is not None or it.is_versioned), count)
+    return islice((entry for entry in entries if entry.value is not None or entry.is_versioned), count)

@@ -190,9 +190,9 @@ class VectorCheckpoints:
             return dict.fromkeys((*self._vector, *extra_origins), 0) | self.expand(heads)
         origins = (*self._compact_vector, *heads, *extra_origins)
         return {
-            it: max(heads.get(it, 0), self._checkpointed_heads.get(it, 0))
-            for it in origins
-            if not is_checkpoint(it)
+            origin: max(heads.get(origin, 0), self._checkpointed_heads.get(origin, 0))
+            for origin in origins
+            if not is_checkpoint(origin)
         }
 
     def contents_of(self, heads: Vector) -> dict[Origin, int]:

@@ -167,7 +167,9 @@ class VersionVector:
     def staged_heads(self) -> dict[Origin, int]:
         """Return the version vector, in the form sent to peers, as of when all staged rows are durable."""
         return dict(self.checkpoints.heads) | {
-            it: self.staged_coverage[it].head for it in self.origins_ahead if it in self.staged_coverage
+            origin: self.staged_coverage[origin].head
+            for origin in self.origins_ahead
+            if origin in self.staged_coverage
         }
 
     def max_seq_of(self, origin: Origin) -> int:
@@ -186,7 +188,10 @@ class VersionVector:
 
         A peer with a lower head lacks a tombstone that this node can no longer send.
         """
-        purged = {origin: min(it.purged_seq, it.head) for origin, it in self.staged_coverage.items()}
+        purged = {
+            origin: min(coverage.purged_seq, coverage.head)
+            for origin, coverage in self.staged_coverage.items()
+        }
         return {origin: seq for origin, seq in purged.items() if seq}
 
     def is_behind_horizon(self, heads: Vector) -> bool:

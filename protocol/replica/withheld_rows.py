@@ -30,6 +30,6 @@ class WithheldRows(dict[bytes, WithheldVersion]):
 
     def has_any_within(self, cut: dict[Origin, int]) -> bool:
         """Return whether a version vector covers a withheld row."""
-        return any(it.seq <= cut.get(it.origin, 0) for it in self.values()) or any(
+        return any(version.seq <= cut.get(version.origin, 0) for version in self.values()) or any(
             first <= cut.get(origin, 0) for origin, (first, _) in self.unlisted.items()
         )

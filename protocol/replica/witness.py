@@ -128,7 +128,7 @@ class WitnessReplica(Replica):
             return
         if not self._cleanup_queue:
             self._cleaned_for = self.origin
-            self._cleanup_queue = deque((it, 0) for it in self.unadvertised_origins())
+            self._cleanup_queue = deque((origin, 0) for origin in self.unadvertised_origins())
         budget = WITNESS_CLASSIFIED_MAX
         while self._cleanup_queue and budget > 0:
             origin, after_seq = self._cleanup_queue.popleft()

@@ -90,7 +90,7 @@ def shards_to_prune(token: Sequence[ScopedHead]) -> dict[ShardId, list[ScopedHea
     for head in token if parts else ():
         if (scope := head[0][:SCOPE_BYTES]) in parts:
             parts[scope].append(head)
-    return {(int.from_bytes(it[:8], "big"), int.from_bytes(it[8:], "big")): parts[it] for it in parts}
+    return {(int.from_bytes(part[:8], "big"), int.from_bytes(part[8:], "big")): parts[part] for part in parts}
 
 
 def prune_heads(heads: list[ScopedHead], checkpointed: Mapping[tuple[bytes, int], int]) -> list[ScopedHead]:
@@ -105,7 +105,7 @@ def prune_heads(heads: list[ScopedHead], checkpointed: Mapping[tuple[bytes, int]
     latest = sorted({writer: (lineage, writer) for lineage, writer in issuers}.values())
     return [
         *((writer, lineage, 0) for lineage, writer in latest[-SHARD_REPLICAS_MAX:]),
-        *(it for it in heads if it[1] < ISSUER_RUN_OFFSET and it[2] > checkpointed.get(it[:2], -1)),
+        *(head for head in heads if head[1] < ISSUER_RUN_OFFSET and head[2] > checkpointed.get(head[:2], -1)),
     ]
 
 

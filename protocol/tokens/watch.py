@@ -80,15 +80,15 @@ class TokenEncoder:
         return text if len(text) <= WATCH_TOKEN_CHARS_MAX else RESYNC_TOKEN
 
     def _pack(self, positions: Mapping[int, ShardPosition]) -> dict[int, msgspec.Raw]:
-        for shard, it in positions.items():
-            if shard not in self._packed or self._packed[shard][0] is not it:
+        for shard, position in positions.items():
+            if shard not in self._packed or self._packed[shard][0] is not position:
                 fields = (
-                    self._pack_heads(it.heads),
-                    self._pack_heads(it.extra_seqs),
-                    it.swept_ms,
-                    it.listed_key,
+                    self._pack_heads(position.heads),
+                    self._pack_heads(position.extra_seqs),
+                    position.swept_ms,
+                    position.listed_key,
                 )
-                self._packed[shard] = (it, msgspec.Raw(msgspec.msgpack.encode(fields)))
+                self._packed[shard] = (position, msgspec.Raw(msgspec.msgpack.encode(fields)))
         return {shard: self._packed[shard][1] for shard in positions}
 
     def _pack_heads(self, heads: list[Head]) -> PackedHeads:
@@ -156,8 +156,8 @@ def _unpack(token: PackedPositions, packed: msgspec.Raw) -> ShardPosition:
 
     heads, extra_seqs, swept_ms, listed_key = msgspec.msgpack.decode(packed, type=PackedPosition)
     return ShardPosition(
-        [head_of(*it) for it in heads.items()],
-        [head_of(*it) for it in extra_seqs.items()],
+        [head_of(*head) for head in heads.items()],
+        [head_of(*extra) for extra in extra_seqs.items()],
         swept_ms,
         listed_key,
     )

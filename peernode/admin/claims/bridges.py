@@ -152,8 +152,8 @@ def lost(api: Api, params: BridgeLost, respond: Responder[EmptyResponse]) -> Non
 
 def dismiss(api: Api, params: BridgeDismiss, respond: Responder[Dismissed]) -> None:
     """Stop reporting the stopped `files` or `sql` commands of a directory or database as a problem."""
-    bridges = EXPECTED_BRIDGES.get(api).dismiss(lambda it: it.place == params.place)
-    respond({"dismissed": [it.command for it in bridges]})
+    bridges = EXPECTED_BRIDGES.get(api).dismiss(lambda identity: identity.place == params.place)
+    respond({"dismissed": [bridge.command for bridge in bridges]})
 
 
 def stopped_bridge_problems(api: Api) -> Iterator[NodeFinding]:
@@ -193,9 +193,11 @@ async def ask_bridges(
 
     def holders() -> dict[BridgeIdentity, str]:
         return {
-            it.identity: f"it holds changes back: {it.unsent}" if it.answered >= number else SILENT
-            for it in expected.running.values()
-            if it.identity.sends and (it.unsent or it.answered < number)
+            connection.identity: f"it holds changes back: {connection.unsent}"
+            if connection.answered >= number
+            else SILENT
+            for connection in expected.running.values()
+            if connection.identity.sends and (connection.unsent or connection.answered < number)
         }
 
     def stopped() -> dict[BridgeIdentity, str]:
@@ -221,8 +223,8 @@ async def ask_bridges(
     warnings = [bridge_prefix(writer.identity.command) + writer.unsent for writer in writers]
     # A rolling upgrade of the members restarts each daemon before its bridges.
     (reasons if api.node.config.is_leaf else warnings).extend(
-        bridge_prefix(it.heartbeat.name) + TOO_OLD
-        for sink, it in BRIDGES.get(api).items()
+        bridge_prefix(bridge.heartbeat.name) + TOO_OLD
+        for sink, bridge in BRIDGES.get(api).items()
         if not sink.calls_on_close(BridgeConnection)
     )
     return reasons[:BRIDGE_PROBLEMS_SHOWN_MAX], warnings[:BRIDGE_PROBLEMS_SHOWN_MAX]

@@ -69,7 +69,7 @@ class LeafClaims(NodeClaims):
         return {
             "user": status.user,
             "member": None if self.is_cut_off() else self._member_name,
-            "grants": [grant_text(it) for it in status.ranges],
+            "grants": [grant_text(leaf_range) for leaf_range in status.ranges],
             "waiting_rows": status.waiting_rows + status.refused_keys,
         }
 
@@ -262,9 +262,9 @@ class LeafClaims(NodeClaims):
         if not self._uplink.user:
             return [NOT_OPENED.message]
         return [
-            f"this leaf has not yet received all keys of the grant: {grant_text(it)}"
-            for it in self._uplink.ranges
-            if not it.is_filled
+            f"this leaf has not yet received all keys of the grant: {grant_text(leaf_range)}"
+            for leaf_range in self._uplink.ranges
+            if not leaf_range.is_filled
         ]
 
     def _download_reasons(self, standing: Standing | None) -> list[str]:

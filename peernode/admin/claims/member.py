@@ -116,7 +116,9 @@ class MemberClaims(NodeClaims):
         node = self._node
         if is_passive and (node.indirect_peers or metered_names(self._api)):
             members = node.members.values()
-            unasked = {it.node for it in members if node.record.is_metered or it.record.is_metered}
+            unasked = {
+                member.node for member in members if node.record.is_metered or member.record.is_metered
+            }
             on_compared(self._comparison(node.survey_without_peers(), unasked))
         else:
             survey_stores(self._api, lambda survey: on_compared(self._comparison(survey, set())))
@@ -129,7 +131,7 @@ class MemberClaims(NodeClaims):
         reasons = []
         if ahead := claims.members_ahead(survey):
             names = short_list(sorted(map(self._node.label_of, ahead)))
-            cause = f", because {it}" if (it := api.runtime.disk.measure().unwritable_reason) else ""
+            cause = f", because {reason}" if (reason := api.runtime.disk.measure().unwritable_reason) else ""
             reasons.append(f"this node has not received all writes of {names}{cause}")
         return CatchUp(survey, unreachable_names(api, survey), reasons, bool(ahead))
 
@@ -140,7 +142,7 @@ class MemberClaims(NodeClaims):
         self, keyspace: str, entry: Entry, blob_holders: Collection[NodeId] | None, rows_max: int
     ) -> KeyCopies:
         node, queries = self._node, self._api.store.queries
-        peers = [it for it in self._other_members() if not it.record.witness]
+        peers = [member for member in self._other_members() if not member.record.witness]
         writes: Sequence[Entry] | None = entry.siblings if isinstance(entry, MergedEntry) else (entry,)
         if isinstance(entry, PackedCollectionEntry):
             writes = queries.collections.stored_entries((entry.keyspace, entry.key), rows_max)
@@ -150,29 +152,31 @@ class MemberClaims(NodeClaims):
                 return False
             if writes is None:  # a large collection is missing on every peer that lacks any write
                 return queries.has_acked(peer, entry) and not queries.lag(peer).ahead
-            return all(queries.has_acked(peer, it) for it in writes)
+            return all(queries.has_acked(peer, row) for row in writes)
 
-        missing = [it for it in peers if not holds(it.node)]
-        names = [node.label_of(it.node) for it in missing]
+        missing = [peer for peer in peers if not holds(peer.node)]
+        names = [node.label_of(member.node) for member in missing]
         if blob_holders is not None and node.node_id not in blob_holders:
             names.append(node.config.name)
-        all_missing_alive = all(it.state is MemberState.ALIVE for it in missing)
+        all_missing_alive = all(member.state is MemberState.ALIVE for member in missing)
         return {
             "state": "synced" if not names else "syncing" if all_missing_alive else "not synced",
             "missing": sorted(names),
-            "holders": sorted(node.label_of(it.node) for it in peers if it not in missing),
+            "holders": sorted(node.label_of(peer.node) for peer in peers if peer not in missing),
         }
 
     def _other_members(self) -> list[Member]:
-        return [it for _, it in sorted(self._node.members.items()) if it.state is not MemberState.LEFT]
+        return [
+            member for _, member in sorted(self._node.members.items()) if member.state is not MemberState.LEFT
+        ]
 
     def _comparison(self, survey: Survey, unasked: set[NodeId]) -> Comparison:
         in_shards, reasons = LagTotals(self._api), self._node.claims.sync_problems(survey)
         unlinked = {*survey.unreached} & {*self._node.indirect_peers}
         uncompared = unlinked | (unconfirmed_peers(self._api) & unasked)
         peers: dict[NodeId | None, SyncPeer] = {
-            it.node: self._peer_view(it, in_shards, is_compared=it.node not in uncompared)
-            for it in self._other_members()
+            member.node: self._peer_view(member, in_shards, is_compared=member.node not in uncompared)
+            for member in self._other_members()
         }
         return Comparison(reasons, peers, uncompared | unasked)
 

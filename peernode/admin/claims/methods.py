@@ -61,16 +61,18 @@ def wait(api: Api, params: SyncWait, respond: Responder[CaughtUp]) -> None:
         claims = CLAIMS.get(api)
         caught_up = await claims.catch_up(deadline_s)
         missing: list[MissingData] = [
-            {"state": "rolled_back" if it.is_rollback else "lost", "reason": it.line}
-            for it in api.runtime.losses.incidents
+            {"state": "rolled_back" if incident.is_rollback else "lost", "reason": incident.line}
+            for incident in api.runtime.losses.incidents
         ]
-        missing += ({"state": "behind", "reason": it} for it in caught_up.reasons)
+        missing += ({"state": "behind", "reason": reason} for reason in caught_up.reasons)
         heads, missing_shards = await wait_for_shards(api, params.keyspaces, caught_up.survey)
         missing += missing_shards
         response: CaughtUp = {
             "token": encode_token(api, heads),
             "unreachable": caught_up.unreachable,
-            "missing": sorted(missing, key=lambda it: (it.get("keyspace", ""), it.get("shard", 0))),
+            "missing": sorted(
+                missing, key=lambda missing: (missing.get("keyspace", ""), missing.get("shard", 0))
+            ),
             "has_progress": caught_up.is_behind and api.runtime.write_trace.stored_count > stored,
         }
         if uplink := claims.uplink_status():

@@ -100,9 +100,9 @@ def check_memory(api: Api) -> Iterator[NodeFinding]:
 def check_ignored_profile(api: Api) -> Iterator[NodeFinding]:
     """Warn if this node has a network profile that older members ignore. An upgrade must not make it unhealthy."""
     old = sorted(
-        it.record.name
-        for it in api.node.members.values()
-        if it.state not in GONE_STATES and it.record.protocol_max < PROFILES_SINCE
+        member.record.name
+        for member in api.node.members.values()
+        if member.state not in GONE_STATES and member.record.protocol_max < PROFILES_SINCE
     )
     if old and api.node.record.dead_after_ms:
         name, names = api.node.config.name, ", ".join(old)

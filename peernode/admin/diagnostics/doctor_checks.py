@@ -82,17 +82,19 @@ class ProbeRunner:
             "is_here": False,
             "hosts": external_hosts(),
         }
-        peers = [it for it in api.node.members.values() if it.state is not MemberState.LEFT]
+        peers = [member for member in api.node.members.values() if member.state is not MemberState.LEFT]
         async with trio.open_nursery() as nursery:
             nursery.start_soon(self._probe_data_dir, report)
             nursery.start_soon(self._probe_own_address, report)
             nursery.start_soon(self._probe_catch_up, report)
-            for member in sorted(peers, key=lambda it: it.state is MemberState.ALIVE)[:PROBED_MEMBERS_MAX]:
+            for member in sorted(peers, key=lambda member: member.state is MemberState.ALIVE)[
+                :PROBED_MEMBERS_MAX
+            ]:
                 nursery.start_soon(self._probe_dial, member, report)
         report["no_relay"] = not api.node.config.relays
         report["relays"] = {
-            node_text(it): list(map(node_text, api.node.relays_to(api.node.members[it])))
-            for it in api.node.indirect_peers
+            node_text(node): list(map(node_text, api.node.relays_to(api.node.members[node])))
+            for node in api.node.indirect_peers
         }
         report["concerns"][:0] = [
             *health_findings(api),
@@ -124,10 +126,12 @@ class ProbeRunner:
             if self._api.node.record.is_behind_nat and is_own_machine(host):
                 # `cluster up --behind-nat` advertises another loopback address on purpose.
                 addresses = [
-                    join_address(host, split_address(it)[1]) if is_loopback(it, port) else it
-                    for it in addresses
+                    join_address(host, split_address(address)[1]) if is_loopback(address, port) else address
+                    for address in addresses
                 ]
-            report["is_here"] = any(reaches_listener(it, join_address(host, port)) for it in addresses)
+            report["is_here"] = any(
+                reaches_listener(address, join_address(host, port)) for address in addresses
+            )
 
     async def _probe_catch_up(self, report: ProbeReport) -> None:
         """Report a problem if this node lacks a peer's writes and stores no entry during the probe period.
@@ -164,7 +168,7 @@ def stored_so_far(api: Api) -> tuple[int, int]:
 
 def missing_write_count(api: Api) -> int:
     """Return how many writes this node is behind the live member that is furthest ahead of it."""
-    alive = (it.node for it in api.node.members.values() if it.state is MemberState.ALIVE)
+    alive = (member.node for member in api.node.members.values() if member.state is MemberState.ALIVE)
     in_shards = LagTotals(api).behind
     return max((api.store.queries.lag(node).behind + in_shards[node] for node in alive), default=0)
 
@@ -216,12 +220,12 @@ def measure_fsync_s(directory: Path) -> float:
 def check_quorums(api: Api) -> Iterator[NodeFinding]:
     """Yield findings for keyspaces without a quorum or a spare voter, and for stuck transactions."""
     node = api.node
-    members = 1 + sum(it.state is not MemberState.LEFT for it in node.members.values())
+    members = 1 + sum(member.state is not MemberState.LEFT for member in node.members.values())
     for keyspace in node.keyspaces():
         voters, name = node.voters(keyspace.id), keyspace.name
         available, needed = count_available_voters(api, keyspace.id), majority(len(voters))
         down_names = ", ".join(
-            it["name"] for it in (voter_view(api, one) for one in voters) if it["state"] != "alive"
+            voter["name"] for voter in (voter_view(api, one) for one in voters) if voter["state"] != "alive"
         )
         restore_remedy = (
             f"bring back {down_names}: see the `members` check above"

@@ -181,7 +181,7 @@ def check_foreign_seeds(api: Api) -> Iterator[NodeFinding]:
     if not api.node.record.forming:
         return
     refusals = api.runtime.links.dialer.refusing_seeds
-    if seeds := ", ".join(sorted(it for it, why in refusals.items() if why.is_other_cluster)):
+    if seeds := ", ".join(sorted(address for address, why in refusals.items() if why.is_other_cluster)):
         yield problem(
             "members", seeds, f"another cluster is listening at {seeds}; {SAME_SECRET_REMEDY}", is_public=True
         )
@@ -219,7 +219,9 @@ def check_members(api: Api) -> Iterator[NodeFinding]:
     for name in outdated.values():
         yield problem("members", f"{name} version", OUTDATED.format(name=name), is_public=True)
     members = api.node.members.values()
-    unavailable = [it for it in members if it.state in REMEDY_BY_STATE and it.node not in outdated]
+    unavailable = [
+        member for member in members if member.state in REMEDY_BY_STATE and member.node not in outdated
+    ]
     poor_links = api.runtime.links.degraded_paths() if unavailable else {}
     names = live_names(api)
     for member in unavailable:

@@ -125,7 +125,7 @@ class ReportGatherer:
             return (await self._fetch(collector, params))[0]
 
         answers = await self._share((collector, params.ask), fetch, params.timeout_s)
-        return self._with_kept([it for it in answers if it.age_ms is None])
+        return self._with_kept([answer for answer in answers if answer.age_ms is None])
 
     async def collect(self, params: MembersReports) -> list[Answer]:
         """As the collector, return a report of each live member.
@@ -133,8 +133,8 @@ class ReportGatherer:
         Members that can be asked without metered traffic, and those in `params.ask`, are asked now. The others are
         represented by their last kept answers, which a paced broadcast renews.
         """
-        alive = [it for it in self._node.members.values() if it.state is MemberState.ALIVE]
-        asked = {it.node for it in alive if self._may_ask(it, params.ask)}
+        alive = [member for member in self._node.members.values() if member.state is MemberState.ALIVE]
+        asked = {member.node for member in alive if self._may_ask(member, params.ask)}
         answers: list[Answer] = []
 
         async def ask(node: NodeId) -> None:
@@ -154,9 +154,9 @@ class ReportGatherer:
         """
         own = self._node.record
         ranks = [
-            (it.record.is_behind_nat, it.record.is_metered, not it.is_dialable, it.node)
-            for it in self._node.members.values()
-            if self._serves_reports(it)
+            (member.record.is_behind_nat, member.record.is_metered, not member.is_dialable, member.node)
+            for member in self._node.members.values()
+            if self._serves_reports(member)
         ]
         *_, best = min([(own.is_behind_nat, own.is_metered, False, self._node.node_id), *ranks])
         return None if best == self._node.node_id else best
@@ -214,12 +214,14 @@ class ReportGatherer:
         started_s = self._api.now().mono_s
         answers = await self._broadcast(PACED_TIMEOUT_S)
         self._keep(answers, started_s)
-        sizes = {it.node: BROADCAST_OVERHEAD_BYTES + len(it.data) for it in answers}
+        sizes = {answer.node: BROADCAST_OVERHEAD_BYTES + len(answer.data) for answer in answers}
         # An answer without a direct link travels by gossip, and its author may be using another collector.
-        distant = [it for it in sizes if it != self._node.node_id and self._node.direct_link(it) is None]
+        distant = [
+            node for node in sizes if node != self._node.node_id and self._node.direct_link(node) is None
+        ]
         received = sizes if self._node.record.is_metered else distant
         own_bytes = max(sizes.values(), default=BROADCAST_OVERHEAD_BYTES)
-        return (own_bytes + sum(sizes[it] for it in received)) * (1 + len(distant))
+        return (own_bytes + sum(sizes[node] for node in received)) * (1 + len(distant))
 
     async def _broadcast(self, timeout_s: float) -> list[Answer]:
         data, timeout_ms = msgspec.json.encode(REQUEST), round(timeout_s * 1000)
@@ -227,7 +229,7 @@ class ReportGatherer:
             lambda done: self._api.dispatch(PublishRequest(done, REPORT_TOPIC, data, timeout_ms))
         )
         replies = outcome.replies if isinstance(outcome, CollectedReplies) else ()
-        return [Answer(it.node, it.data) for it in replies if it.data is not None]
+        return [Answer(reply.node, reply.data) for reply in replies if reply.data is not None]
 
     async def _fetch_paced(self, collector: NodeId) -> int:
         _, size = await self._fetch(collector, MembersReports(timeout_ms=round(1000 * EXCHANGE_TIMEOUT_S)))
@@ -251,7 +253,7 @@ class ReportGatherer:
         made, and defaults to now.
         """
         members, made_s = self._node.members, made_s or self._api.now().mono_s
-        self._kept = {node: it for node, it in self._kept.items() if node in members}
+        self._kept = {node: answer for node, answer in self._kept.items() if node in members}
         for answer in answers:
             if member := members.get(answer.node):
                 kept = KeptAnswer(made_s - (answer.age_ms or 0) / 1000, member.run, answer.data)
@@ -268,7 +270,7 @@ class ReportGatherer:
             if member is not None and member.state is MemberState.ALIVE and member.run == kept.run:
                 answers[node] = Answer(node, kept.data, round((now_s - kept.made_s) * 1000))
         own = Answer(self._node.node_id, figures_reply(self._api, REQUEST))
-        return [*(answers | {it.node: it for it in (*current, own)}).values()]
+        return [*(answers | {answer.node: answer for answer in (*current, own)}).values()]
 
 
 GATHERER = FeatureState(ReportGatherer)
@@ -280,7 +282,8 @@ def reports(api: Api, params: MembersReports, respond: Responder[MembersReportsR
     async def gather() -> None:
         answers = await GATHERER.get(api).gather(params)
         views: list[ReportView] = [
-            {"origin": name_of(api, it.node), "data": it.data, "age_ms": it.age_ms} for it in answers
+            {"origin": name_of(api, answer.node), "data": answer.data, "age_ms": answer.age_ms}
+            for answer in answers
         ]
         respond({"replies": views})
 

@@ -74,7 +74,7 @@ def encode_reply(api: Api, request: ReportRequest, report: object, **fields: obj
     document = {"id": node_text(api.node.node_id), request.about: report, **fields}
     if request.with_links:
         document["links"] = [
-            node_text(it) for it in api.node.live_peers(api.now()) if it not in api.node.indirect_peers
+            node_text(node) for node in api.node.live_peers(api.now()) if node not in api.node.indirect_peers
         ]
     if request.with_shard_counts:
         document["shard_counts"] = shard_counts(api)
@@ -83,7 +83,7 @@ def encode_reply(api: Api, request: ReportRequest, report: object, **fields: obj
 
 def figures_reply(api: Api, request: ReportRequest) -> bytes:
     findings = list(health_findings(api))
-    kinds = [kind_of(it) for it in findings]
+    kinds = [kind_of(finding) for finding in findings]
     return encode_reply(api, request, metrics_report(api, findings), reason_kinds=kinds)
 
 
@@ -97,7 +97,7 @@ def metrics_report(api: Api, findings: list[NodeFinding]) -> MetricsReport:
         "digest": f"{api.store.queries.content.content_digest:032x}",
         "disk_bytes": runtime.disk.store_bytes()[0],
         "behind": max((api.store.queries.lag(member).behind for member in node.members), default=0),
-        "reasons": [it["text"] for it in findings],
+        "reasons": [finding["text"] for finding in findings],
         "written": api.store.queries.own_head,
         "stored": runtime.write_trace.stored_count,
         "requests": api.shared.requests + api.shared.redis.calls.total(),

@@ -83,11 +83,17 @@ class MemberMonitor:
     def observe(self) -> list[MemberProblems]:
         api, roster = self._api, roster_view(self._api)
         is_fresh = api.now().mono_s < self._gathered_s + WATCHED_S
-        present = [it["id"] for it in roster if it["present"] and is_fresh]
-        self._reported = {it: self._reported.get(it, []) for it in present}
+        present = [member["id"] for member in roster if member["present"] and is_fresh]
+        self._reported = {site: self._reported.get(site, []) for site in present}
         findings = self._reported | {roster[0]["id"]: list(health_findings(api))}
-        ids = {it["name"]: it["id"] for it in sorted(roster, key=lambda it: it["present"])}
-        absent = {it["id"]: [Trouble(AWAY), Trouble(it["why"])] for it in roster if not it["present"]}
+        ids = {
+            member["name"]: member["id"] for member in sorted(roster, key=lambda member: member["present"])
+        }
+        absent = {
+            member["id"]: [Trouble(AWAY), Trouble(member["why"])]
+            for member in roster
+            if not member["present"]
+        }
         troubles = defaultdict[str, list[Trouble]](list)
         quoted, seen = list(self._quotes_of_copies()), set[tuple[str, str]]()
         for member in roster:
@@ -96,7 +102,7 @@ class MemberMonitor:
                     continue
                 subject, text = (finding["check"], finding["about"]), finding["text"]
                 if "bridge" in finding:
-                    if not any(finding["bridge"] == bridge and it in text for bridge, it in quoted):
+                    if not any(finding["bridge"] == bridge and quote in text for bridge, quote in quoted):
                         troubles[member["id"]].append(Trouble(text))
                 elif finding["summary"] is not None or subject not in seen:
                     seen.add(subject)
@@ -109,25 +115,31 @@ class MemberMonitor:
                 busy = Trouble(f"{label}: busy", f"{label} {report['total']}", BUSY_UNLISTED_S)
                 troubles[ids[report["node"]]].append(busy)
         # A member that has died has a problem, as in `health`. One that was stopped is only absent.
-        stopped = {it["id"] for it in roster if not it["present"] and it["state"] == MemberState.LEFT.value}
+        stopped = {
+            member["id"]
+            for member in roster
+            if not member["present"] and member["state"] == MemberState.LEFT.value
+        }
         verdicts = self.clock.observe(
-            {it["id"]: absent.get(it["id"]) or troubles[it["id"]] for it in roster},
+            {member["id"]: absent.get(member["id"]) or troubles[member["id"]] for member in roster},
             {},
             api.now().mono_s,
             stopped,
         )
         return [
             {
-                "name": it["name"],
-                "id": it["id"],
-                "address": it["address"],
-                "last_seen_ms": it["last_seen_ms"],
-                "site_problems": verdicts[it["id"]].problems[:SITE_PROBLEMS_MAX],
-                "problem_ms": max(verdicts[it["id"]].problem_ms, it["away_ms"] * (not it["present"])),
-                "absence_ms": verdicts[it["id"]].absence_ms,
-                "other_problem_ms": verdicts[it["id"]].other_problem_ms,
+                "name": member["name"],
+                "id": member["id"],
+                "address": member["address"],
+                "last_seen_ms": member["last_seen_ms"],
+                "site_problems": verdicts[member["id"]].problems[:SITE_PROBLEMS_MAX],
+                "problem_ms": max(
+                    verdicts[member["id"]].problem_ms, member["away_ms"] * (not member["present"])
+                ),
+                "absence_ms": verdicts[member["id"]].absence_ms,
+                "other_problem_ms": verdicts[member["id"]].other_problem_ms,
             }
-            for it in roster
+            for member in roster
         ]
 
     def _quotes_of_copies(self) -> Iterator[tuple[str, str]]:

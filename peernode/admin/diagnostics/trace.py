@@ -31,9 +31,16 @@ def trace_key(api: Api, keyspace: str, key: bytes) -> KeyTrace:
         if isinstance(resolved, RequestError) or not key
         else trace_records(api, resolved.id, key, newest)
     )
-    entries = [it for record in records if record.action != "dropped" for it in (record.entry, record.cause)]
+    entries = [
+        subject
+        for record in records
+        if record.action != "dropped"
+        for subject in (record.entry, record.cause)
+    ]
     # Use the earliest record of each version, because its value may have been purged in later ones.
-    by_version = {version_of(api, it): it for it in reversed([*entries, newest]) if isinstance(it, Entry)}
+    by_version = {
+        version_of(api, entry): entry for entry in reversed([*entries, newest]) if isinstance(entry, Entry)
+    }
     return {
         "writes": [write_view(api, entry) for entry in by_version.values()],
         "steps": list(trace_steps(api, records)),

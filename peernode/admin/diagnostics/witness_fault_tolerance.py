@@ -19,12 +19,12 @@ KEYSPACES_NAMED_MAX = 5
 def describe_fault_tolerance(api: Api) -> list[str]:
     """Return sentences on how many voters may fail in each voter set; none if there is no witness node."""
     candidates = api.node.candidates()
-    witnesses = sorted(it.name for it in candidates if it.is_witness)
+    witnesses = sorted(candidate.name for candidate in candidates if candidate.is_witness)
     if not witnesses:
         return []
     keyspaces_by_voters: dict[tuple[VoterId, ...], list[str]] = {}
     for keyspace in api.node.keyspaces():
-        if voters := tuple(sorted(api.node.voters(keyspace.id), key=lambda it: it.node)):
+        if voters := tuple(sorted(api.node.voters(keyspace.id), key=lambda voter: voter.node)):
             keyspaces_by_voters.setdefault(voters, []).append(keyspace.name)
     if not keyspaces_by_voters and isinstance(default_voters := pick_voters(candidates), tuple):
         keyspaces_by_voters[default_voters] = ["locks and transactions"]
@@ -39,9 +39,9 @@ def describe_fault_tolerance(api: Api) -> list[str]:
 
 def describe_voter_set(api: Api, voters: tuple[VoterId, ...], keyspaces: list[str]) -> str:
     """Return a sentence that states how many more of `voters` may fail before `keyspaces` lose quorum."""
-    available = [it.node for it in voters if can_vote(api, it)]
+    available = [voter.node for voter in voters if can_vote(api, voter)]
     spare = len(available) - majority(len(voters))
-    names = ", ".join(sorted(name_of(api, it) for it in available))
+    names = ", ".join(sorted(name_of(api, node) for node in available))
     more = len(keyspaces) - KEYSPACES_NAMED_MAX
     subject = ", ".join(keyspaces[:KEYSPACES_NAMED_MAX]) + (f" and {more} more" if more > 0 else "")
     if spare < 0:

@@ -49,5 +49,5 @@ class AuditLog:
         finally:
             repetitions, self._repetitions = self._repetitions, {}
             for event, sources in repetitions.items():
-                for line, count in (it for counts in sources.values() for it in (+counts).items()):
+                for line, count in (counted for counts in sources.values() for counted in (+counts).items()):
                     self._runtime.log.audit(event, **dict(line), times=str(count))

@@ -169,8 +169,14 @@ class AccessControl:
     def redact(self, permission: Permission) -> Permission:
         """Remove the key from a permission if a keyspace's placement keeps its keys off this member."""
         node = self._api.node
-        placements = (it.placement for it in node.shards.placed.values() if it.name == permission.keyspace)
-        is_excluded = any(it is not None and not it.allows(node.record.tags) for it in placements)
+        placements = (
+            definition.placement
+            for definition in node.shards.placed.values()
+            if definition.name == permission.keyspace
+        )
+        is_excluded = any(
+            placement is not None and not placement.allows(node.record.tags) for placement in placements
+        )
         return replace(permission, prefix=b"") if is_excluded else permission
 
     def track(self, login: Login, close: Callable[[], None]) -> None:
@@ -200,7 +206,7 @@ class AccessControl:
         while True:
             await trio.sleep(PASSWORD_EXPIRY_CHECK_S)
             time_ms = self._api.node.time_ms(self._api.now())
-            self._review([it for it in self._expiring if it.credential.is_expired(time_ms)])
+            self._review([login for login in self._expiring if login.credential.is_expired(time_ms)])
 
     def _review(self, logins: list[Login]) -> None:
         for login in logins:

@@ -127,7 +127,11 @@ class PathMerger:
         self.outdated.clear()
         self._keeper.begin_batch()
         self._directory.sync_ahead(
-            [path for path, it in signatures.items() if it and it != self._state_db.get(path).signature]
+            [
+                path
+                for path, signature in signatures.items()
+                if signature and signature != self._state_db.get(path).signature
+            ]
         )
         for path, stored in self._store.read(signatures).items():
             last_reason = self.blocked.pop(path, None)
@@ -152,7 +156,7 @@ class PathMerger:
             del plan.writes[path]
             self.blocked[path] = NO_ROOM_REASON
         self._state_db.update(plan.before.items())
-        self._revive_parents(path for path, it in plan.sent.items() if it.local.kind != ABSENT)
+        self._revive_parents(path for path, record in plan.sent.items() if record.local.kind != ABSENT)
         self._send(plan, plan.puts)
         for path, puts in plan.large_puts.items():
             try:
@@ -202,13 +206,15 @@ class PathMerger:
         refusals: dict[bytes, str] = {}
         contexts = self._store.write(puts, refusals)
         self._state_db.update(
-            (path, it._replace(context=contexts[path])) for path, it in plan.sent.items() if path in contexts
+            (path, record._replace(context=contexts[path]))
+            for path, record in plan.sent.items()
+            if path in contexts
         )
-        self._overrides |= {path: it for path, it in plan.overrides.items() if path in contexts}
+        self._overrides |= {path: override for path, override in plan.overrides.items() if path in contexts}
         self.blocked |= {
-            it.key: refusals.get(it.key, "the file has too many concurrent versions")
-            for it in puts
-            if it.key not in contexts
+            write.key: refusals.get(write.key, "the file has too many concurrent versions")
+            for write in puts
+            if write.key not in contexts
         }
 
     def _plan(
@@ -389,9 +395,13 @@ class PathMerger:
         """
         change = record.version.change if record.version else b""
         available = stored
-        if change != self._overrides.get(path) and any(it.change == change for it in stored.current):
+        if change != self._overrides.get(path) and any(
+            version.change == change for version in stored.current
+        ):
             versions = tuple(
-                it for it in stored.versions if it.change == change or not self._is_lost(body_of(it))
+                version
+                for version in stored.versions
+                if version.change == change or not self._is_lost(body_of(version))
             )
             available = stored._replace(versions=versions)
         winner, losers = resolve_siblings(available)
@@ -489,7 +499,11 @@ class PathMerger:
             elif staged := self._large.copy_to_save(path, content, self._saved.open_directory, signature):
                 self._saved.save_deleted(path, on_disk, staged)
             return False
-        free = (it for it in conflict_paths(path, self._node) if not self._directory.signature(it))
+        free = (
+            candidate
+            for candidate in conflict_paths(path, self._node)
+            if not self._directory.signature(candidate)
+        )
         if content:
             self._directory.rename(path, next(free))
         else:
@@ -521,9 +535,9 @@ class PathMerger:
                 stored = self._store.read([name])[name]
                 if loser.change in stored.changes:
                     break
-                is_planned = plan.has_put(name) or any(it.key == name for it in puts)
-                if not is_planned and all(body_of(it).kind == ABSENT for it in stored.versions):
-                    past = nearest_ancestors(sorted(it.change for it in stored.versions))
+                is_planned = plan.has_put(name) or any(write.key == name for write in puts)
+                if not is_planned and all(body_of(version).kind == ABSENT for version in stored.versions):
+                    past = nearest_ancestors(sorted(version.change for version in stored.versions))
                     puts.append(VersionWrite(name, loser._replace(past=past), stored.context))
                     break
         return puts
@@ -605,7 +619,7 @@ class PathMerger:
 
     def _revive_parents(self, paths: Iterable[bytes]) -> None:
         """Republish parent directories of `paths` that the cluster has deleted but that still exist locally."""
-        for parent in sorted({it for path in paths for it in parents_of(path)}):
+        for parent in sorted({parent for path in paths for parent in parents_of(path)}):
             if self._state_db.get(parent).is_leftover:
                 on_disk = self._directory.read(parent)
                 if on_disk.kind == DIRECTORY:
@@ -628,7 +642,9 @@ class PathMerger:
         parent = path.rpartition(b"/")[0]
         if error.errno == errno.ENOTEMPTY:
             inside = self._store.read(self._keys_with_prefix(path + b"/"))
-            if any(body_of(it).kind != ABSENT for stored in inside.values() for it in stored.current):
+            if any(
+                body_of(version).kind != ABSENT for stored in inside.values() for version in stored.current
+            ):
                 self._resurrect_directory(path, self._directory.read(path))
             return
         while parent and not self._directory.is_directory(parent):
@@ -640,12 +656,18 @@ class PathMerger:
     ) -> None:
         """Store a directory as a concurrent version of `path`, where it wins against a delete or a file."""
         stored = self._store.read([path])[path]
-        if stored.versions and all(body_of(it).kind != DIRECTORY for it in stored.current):
+        if stored.versions and all(body_of(version).kind != DIRECTORY for version in stored.current):
             version = self._new_version(PathRecord(), directory, is_preexisting=is_preexisting)
             self._store.write([VersionWrite(path, version, "")])
 
 
 def overwritten_by(new: ItemVersion, record: PathRecord, stored: StoredVersions) -> PathState | None:
     """Return the stored state whose content the local change `new` replaces, if there is one."""
-    bodies = (body_of(it) for it in stored.versions if record.version and it.change == record.version.change)
-    return next((it for it in bodies if it.kind != ABSENT and not it.has_same_content(body_of(new))), None)
+    bodies = (
+        body_of(version)
+        for version in stored.versions
+        if record.version and version.change == record.version.change
+    )
+    return next(
+        (state for state in bodies if state.kind != ABSENT and not state.has_same_content(body_of(new))), None
+    )

@@ -33,7 +33,7 @@ class MergePlan:
         self.sent: dict[bytes, PathRecord] = {}
 
     def add_puts(self, path: bytes, puts: list[VersionWrite]) -> None:
-        if any(body_of(it.version).large_content for it in puts):
+        if any(body_of(write.version).large_content for write in puts):
             self.large_puts[path] = puts
         else:
             self.puts += puts
@@ -43,7 +43,7 @@ class MergePlan:
 
         A key is written at most once per batch. Any remaining work is found when the watch reports that write.
         """
-        return any(it.key == path for it in chain(self.puts, *self.large_puts.values()))
+        return any(write.key == path for write in chain(self.puts, *self.large_puts.values()))
 
 
 def write_order(is_deleted_by_path: dict[bytes, bool]) -> list[bytes]:

@@ -141,7 +141,9 @@ class DirectoryMirror:
         if "has_git_rules" not in state_db.meta:
             was_ignored = ignored_by_version_0_2(directory.root)
             self._distrust_interrupted(
-                path for path, it in state_db.records.items() if was_ignored(path, it.local.kind == DIRECTORY)
+                path
+                for path, record in state_db.records.items()
+                if was_ignored(path, record.local.kind == DIRECTORY)
             )
             state_db.set_meta("has_git_rules", True)
         self._remote_changes: dict[bytes, str | None] = {}
@@ -274,7 +276,11 @@ class DirectoryMirror:
         self._restores.begin_iteration(now_s)
         due = [path for path, due_s in self._due.items() if due_s <= now_s]
         interrupted: list[bytes] = []
-        signatures = {path: it for path in due if (it := self._examine(path, now_s, interrupted)) is not None}
+        signatures = {
+            path: examined
+            for path in due
+            if (examined := self._examine(path, now_s, interrupted)) is not None
+        }
         self._distrust_interrupted(interrupted)
         ready = {path: signature for path, signature in signatures.items() if self._is_stable(path, now_s)}
         if self._has_remounted():  # the signatures may come from another volume
@@ -320,7 +326,7 @@ class DirectoryMirror:
     def _defer_rename_sources(self, ready: dict[bytes, StatSignature], now_s: float) -> None:
         """Remove the old names of large files from `ready`, until the new names have been sent."""
         if () in ready.values():
-            changed = {path: it for path, (it, _) in self._debouncing.items()}
+            changed = {path: signature for path, (signature, _) in self._debouncing.items()}
             for path in self._large.rename_sources(changed, ready) & ready.keys():
                 del ready[path]
                 self._due[path] = now_s + QUIET_S
@@ -409,7 +415,7 @@ class DirectoryMirror:
                 self._bridge.log(reason)
         for path in blocked.keys() - self._volumes.blocked.keys():
             self._bridge.log(f"{display_path(path)} is synchronized again")
-            self._recheck(it for it in self._stored_keys if is_within(it, [path]))
+            self._recheck(key for key in self._stored_keys if is_within(key, [path]))
         self._watcher.needs_full_scan = True
         return True
 
@@ -420,8 +426,10 @@ class DirectoryMirror:
         """
         if refilled := self._granted.refilled():
             self._restores.distrust(refilled, Distrust.INTERRUPTED, now_s)
-        if changed := self._granted.check((path for path, it in ready.items() if not it), refilled):
-            self._recheck(it for it in self._stored_keys if is_within(it, changed))
+        if changed := self._granted.check(
+            (path for path, signature in ready.items() if not signature), refilled
+        ):
+            self._recheck(key for key in self._stored_keys if is_within(key, changed))
             self._watcher.needs_full_scan = True
         return bool(changed)
 
@@ -607,7 +615,11 @@ class DirectoryMirror:
     def _report(self) -> dict[str, Any]:
         state_db = self._state_db
         watcher = self._watcher
-        failed = {path: it for path, it in self._merger.blocked.items() if not self._large.is_advancing(path)}
+        failed = {
+            path: reason
+            for path, reason in self._merger.blocked.items()
+            if not self._large.is_advancing(path)
+        }
         blocked = failed | watcher.unreadable
         bytes_done, bytes_remaining = self._large.progress()
         pending = self._due.keys() - blocked.keys()
@@ -650,7 +662,7 @@ class DirectoryMirror:
         unsettled |= {path for path in above if state_db.get(path).local.kind not in (ABSENT, DIRECTORY)}
         settled = asked.difference(*map(parents_of, unsettled))
         return self._databases.subtotals(
-            self._stored_keys, (it for it in settled if not is_within(it, unsettled))
+            self._stored_keys, (path for path in settled if not is_within(path, unsettled))
         )
 
     def _problems(self, failed: dict[bytes, str]) -> list[str]:

@@ -336,17 +336,21 @@ def resolve_siblings(stored: StoredVersions) -> tuple[ItemVersion, list[ItemVers
     The winner's `past` also lists the other versions and their ancestors. A version that was deleted or overwritten
     is then still known to be obsolete when the version that replaced it loses a conflict.
     """
-    current = [it for it in stored.unreplaced if not is_deleted_copy(it, stored.unreplaced)]
+    current = [version for version in stored.unreplaced if not is_deleted_copy(version, stored.unreplaced)]
     winner, *others = sorted(current, key=rank, reverse=True) or [break_cycle(stored.versions)]
-    by_content = {body_of(it)[:2]: it for it in (*others, winner) if body_of(it).kind in (FILE, LINK)}
-    losers = sorted((it for it in stored.versions if it.change != winner.change), key=rank)
-    generations = zip_longest(winner.past, *(it.past for it in losers), fillvalue=b"")
+    by_content = {
+        body_of(version)[:2]: version
+        for version in (*others, winner)
+        if body_of(version).kind in (FILE, LINK)
+    }
+    losers = sorted((version for version in stored.versions if version.change != winner.change), key=rank)
+    generations = zip_longest(winner.past, *(version.past for version in losers), fillvalue=b"")
     ancestors = (change for generation in generations for change in generation if change != winner.change)
-    past = nearest_ancestors(sorted(it.change for it in losers), ancestors)
+    past = nearest_ancestors(sorted(version.change for version in losers), ancestors)
     resolved = winner._replace(past=past).with_merged_history(stored.versions)
     if winner.date_ms and not losers:  # bridges of all releases must resolve a conflict to the same value
         resolved = resolved.with_date(winner.date_ms)
-    return resolved, [it for it in by_content.values() if it is not winner]
+    return resolved, [version for version in by_content.values() if version is not winner]
 
 
 def is_deleted_copy(version: ItemVersion, siblings: list[ItemVersion]) -> bool:
@@ -354,7 +358,7 @@ def is_deleted_copy(version: ItemVersion, siblings: list[ItemVersion]) -> bool:
 
     This happens when a new machine sends its copy of a file before it receives the delete.
     """
-    deleted = {body_of(it).modified_ns for it in siblings if body_of(it).kind == ABSENT}
+    deleted = {body_of(sibling).modified_ns for sibling in siblings if body_of(sibling).kind == ABSENT}
     if not deleted or nearest_ancestors(version.past) or body_of(version).kind not in (FILE, LINK):
         return False
     return body_of(version).summary.fingerprint in deleted
@@ -411,7 +415,7 @@ def parents_of(path: bytes) -> Iterator[bytes]:
 
 def is_within(path: bytes, directories: Container[bytes]) -> bool:
     """Whether a path is one of these directories, or lies below one."""
-    return path in directories or any(it in directories for it in parents_of(path))
+    return path in directories or any(parent in directories for parent in parents_of(path))
 
 
 def display_path(path: bytes) -> str:
@@ -430,6 +434,6 @@ def may_escape(path: bytes, target: bytes) -> bool:
     `..` is accepted only at the start of the target. After a component that may itself be a link, it could lead
     anywhere.
     """
-    parts = [it for it in target.split(b"/") if it not in (b"", b".")]
+    parts = [part for part in target.split(b"/") if part not in (b"", b".")]
     up = parts.count(b"..")
     return target[:1] in (b"", b"/") or b"\0" in target or up > path.count(b"/") or b".." in parts[up:]

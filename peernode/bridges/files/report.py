@@ -23,7 +23,7 @@ class RecentChanges:
 
     def observe(self, path: bytes, before: PathRecord, after: PathRecord) -> None:
         """Note the outcome of a path's merge."""
-        had_file, has_file = (it.local.kind in (FILE, LINK) for it in (before, after))
+        had_file, has_file = (record.local.kind in (FILE, LINK) for record in (before, after))
         if after.version and before.seen_changes[:1] != after.seen_changes[:1] and (had_file or has_file):
             change = "changed" if had_file and has_file else "added" if has_file else "deleted"
             at_ms = stored_ms_of(after.context, after.version.at_ms)

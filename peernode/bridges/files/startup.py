@@ -101,12 +101,12 @@ def distrust_local_changes(state_db: StateDb) -> None:
         (
             path,
             PathRecord(
-                it.version,
-                it.context,
-                body_of(it.version) if it.version else PathState(),
+                record.version,
+                record.context,
+                body_of(record.version) if record.version else PathState(),
                 None,
                 distrust=Distrust.FOREIGN,
             ),
         )
-        for path, it in records
+        for path, record in records
     )

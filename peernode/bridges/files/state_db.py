@@ -63,7 +63,8 @@ class StateDb:
         with self._connection:
             # Version 0.4 cannot read a record that has the last two fields.
             rows = (
-                (path, msgpack.packb(it if it.incoming or it.outgoing else it[:-2])) for path, it in paths
+                (path, msgpack.packb(record if record.incoming or record.outgoing else record[:-2]))
+                for path, record in paths
             )
             self._connection.executemany("INSERT OR REPLACE INTO paths VALUES (?, ?)", rows)
             for path, record in paths:

@@ -121,7 +121,9 @@ class ConsistentCopy:
         if record != self._base_record:
             chunks = self._page_store.blobs(self._stall_s).read(base.ref)
             with closing(chunks):
-                checksums = (it for chunk in chunks for it in unpack_chunk(chunk, head.page_bytes)[1])
+                checksums = (
+                    checksum for chunk in chunks for checksum in unpack_chunk(chunk, head.page_bytes)[1]
+                )
                 self._base_record, self._base_checksums = record, array("Q", checksums)
         return self._base_checksums
 
@@ -159,12 +161,12 @@ def prepare_restore(node: Client, keyspace: str, saved: FileHead, *, overwrite: 
     reports, doubts = survey_reports(node, "keep")
     if doubts:
         return f"the database may be in use: {doubts[0]}"
-    if running := [it["node"] for it in reports if keeps(it, keyspace)]:
+    if running := [report["node"] for report in reports if keeps(report, keyspace)]:
         return f"the database is in use; stop `sql keep` on {', '.join(running)}, and repeat the restore"
     page_store = PageStore(node, keyspace)
     if not saved.generation:
         page_store.commit(current, None, {BASE_KEY: None})
-    keys = (it.key for it in node.scan(OVERLAY_PREFIX, keyspace=keyspace))
+    keys = (item.key for item in node.scan(OVERLAY_PREFIX, keyspace=keyspace))
     while batch := list(islice(keys, PAGES_COMMIT_KEYS_MAX)):
         page_store.commit(current, None, dict.fromkeys(batch))
     return ""

@@ -32,6 +32,11 @@ def running_sender(node: Client, path: Path) -> Report | None:
     with suppress(NotAllowed):
         wanted = own_name(node), str(path), SENDS
         return next(
-            (it for it in read_reports(node, "keep") if (it["node"], it["place"], it["role"]) == wanted), None
+            (
+                report
+                for report in read_reports(node, "keep")
+                if (report["node"], report["place"], report["role"]) == wanted
+            ),
+            None,
         )
     return None

@@ -30,17 +30,19 @@ class CopyPositions:
     """
 
     def __init__(self, node: Client, keyspace: str) -> None:
-        self._marks = [it for it in map(last_mark, home_directory().glob("*.history")) if it]
+        self._marks = [mark for mark in map(last_mark, home_directory().glob("*.history")) if mark]
         self._reports, self._last = list[Report](), latest_reports(node).get(keyspace)
         with suppress(PeernodeError):  # the user may not read reports
-            stored = (it for it in read_reports(node, "keep") if it["role"] == RECEIVES)
-            for bridge in refresh_reports(node, [it for it in stored if keeps(it, keyspace)], COPIES_AFTER):
+            stored = (report for report in read_reports(node, "keep") if report["role"] == RECEIVES)
+            for bridge in refresh_reports(
+                node, [report for report in stored if keeps(report, keyspace)], COPIES_AFTER
+            ):
                 copies = copies_of(node, bridge) if "copies" in bridge else [bridge]
-                self._reports += (it for it in copies if it["keyspace"] == keyspace)
+                self._reports += (copy for copy in copies if copy["keyspace"] == keyspace)
 
     def later_than(self, head: FileHead, store: SentStore) -> str:
         """Describe a copy or a sender that has had a later version than `head`, or return an empty string."""
-        known = {total for it in store.editions() for total in it.totals} | {head.total, None}
+        known = {total for edition in store.editions() for total in edition.totals} | {head.total, None}
         for report in self._reports:
             if report["total"] not in known and (report["at_ms"] or 0) > head.at_ms:
                 place = f"{Path(report['place']).name} on {report['node']}"
@@ -64,7 +66,7 @@ def deleted_tail(node: Client, keyspace: str, store: SentStore) -> str:
     key = edition.key(edition.records)
     if not (deleted := node.call("sync.keys", prefix=key, limit=1, keyspace=keyspace).get("deleted")):
         return ""
-    is_continued = edition.records > max((it.end for it in edition.image.inherited), default=0)
+    is_continued = edition.records > max((segment.end for segment in edition.image.inherited), default=0)
     last_key = edition.key(edition.records - 1) if is_continued else IMAGE_PREFIX + edition.id
     (last,) = node.get_many([last_key], keyspace=keyspace)
     if last and _timestamp(last.version) > _timestamp(deleted):

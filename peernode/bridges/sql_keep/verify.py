@@ -62,7 +62,7 @@ def differences(node: Client, path: Path, listener: ProgressListener, *, repair:
         doubts.append(f"no other node has confirmed {count} of the database's keys")
     if last and not messages and (head := page_store.head()):
         doubts += filter(None, [last.doubt_about(head.snapshot)])
-    return messages + [f"the cluster's version may differ from this node's: {it}" for it in doubts]
+    return messages + [f"the cluster's version may differ from this node's: {doubt}" for doubt in doubts]
 
 
 def download_doubts(node: Client) -> list[str]:
@@ -143,7 +143,7 @@ def fetch(page_store: PageStore, file: PassiveFile, oldest: FileSnapshot) -> tup
     ):
         while until_s is None or time.monotonic() < until_s:
             if (head := fetcher.fetch()) is not None and head.snapshot >= oldest and patch.has_all(head):
-                return head, PageSet(it for it in patch.checksums if it <= head.pages)
+                return head, PageSet(number for number in patch.checksums if number <= head.pages)
             until_s = until_s or time.monotonic() + CATCH_UP_S
             time.sleep(POLL_S)
     return None

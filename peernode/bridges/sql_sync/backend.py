@@ -207,11 +207,11 @@ class Backend(ABC):
         if not keys:
             return []
         with self._row_savepoint():
-            wheres = [self._where(table, it) for it in keys]
-            columns = ", ".join(self.select_sql(table, it) for it in table.columns)
+            wheres = [self._where(table, key) for key in keys]
+            columns = ", ".join(self.select_sql(table, column) for column in table.columns)
             sql = f"SELECT {columns} FROM {table.sql} WHERE {' OR '.join(where for where, _ in wheres)}"
             rows = self.run(sql, *(part for _, key_parts in wheres for part in key_parts))
-        return [dict(zip(table.columns, it, strict=True)) for it in rows]
+        return [dict(zip(table.columns, row, strict=True)) for row in rows]
 
     def write(self, table: SyncedTable, key: Key, row: Row | None, new_key: Key | None = None) -> Row | None:
         """Insert or update a row, or delete it if `row` is None. Return the row as it reads back.
@@ -222,17 +222,19 @@ class Backend(ABC):
         with self._row_savepoint():
             where, key_parts = self._where(table, key)
             values = {
-                it: value for it, value in (row or {}).items() if it in table.columns and it not in table.key
+                column: value
+                for column, value in (row or {}).items()
+                if column in table.columns and column not in table.key
             }
-            names = [table.columns[it] for it in values]
-            parameters = [self.to_parameter(table, *it) for it in values.items()]
+            names = [table.columns[column] for column in values]
+            parameters = [self.to_parameter(table, *cell) for cell in values.items()]
             exists = self._exists_for_write(table, key)
             if row is None:
                 if exists:
                     self.run_unlogged(f"DELETE FROM {table.sql} WHERE {where}", *key_parts)
                     self.cascade(table, key, new_key)
             elif not exists:
-                names += [table.columns[it] for it in table.key]
+                names += [table.columns[column] for column in table.key]
                 self.insert(
                     f"{table.sql} ({', '.join(names)}) VALUES ({placeholders(len(names))})",
                     *parameters,
@@ -284,10 +286,10 @@ class Backend(ABC):
 
     def _read(self, table: SyncedTable, key: Key) -> Row | None:
         where, key_parts = self._where(table, key)
-        columns = ", ".join(self.select_sql(table, it) for it in table.columns)
+        columns = ", ".join(self.select_sql(table, column) for column in table.columns)
         rows = self.run(f"SELECT {columns} FROM {table.sql} WHERE {where}", *key_parts)
         row = dict(zip(table.columns, rows[0], strict=True)) if rows else None
-        if row is not None and as_text(local_key := [row[it] for it in table.key]) != as_text(key):
+        if row is not None and as_text(local_key := [row[column] for column in table.key]) != as_text(key):
             raise IncompatibleRow(f"this database would convert the row's key to {as_text(local_key)}")
         return row
 
@@ -296,8 +298,10 @@ class Backend(ABC):
             raise IncompatibleRow(
                 f"the row's key does not match the key columns ({', '.join(table.key)}), or has a NULL"
             )
-        where = " AND ".join(f"{table.columns[it]} {'IS' if None in key else '='} ?" for it in table.key)
-        return where, [self.to_parameter(table, *it) for it in zip(table.key, key, strict=True)]
+        where = " AND ".join(
+            f"{table.columns[column]} {'IS' if None in key else '='} ?" for column in table.key
+        )
+        return where, [self.to_parameter(table, *cell) for cell in zip(table.key, key, strict=True)]
 
     @contextmanager
     def _row_savepoint(self) -> Iterator[None]:
@@ -333,7 +337,7 @@ class Backend(ABC):
             ") AS latest ON n = last ORDER BY n",
             *tables,
         )
-        return [PendingRow(*it) for it in rows]
+        return [PendingRow(*row) for row in rows]
 
     def logged_ids(self, pending: PendingRow, ids: Collection[bytes]) -> list[bytes]:
         """Return the change ids among `ids` that appear in the change log for this row."""
@@ -361,7 +365,7 @@ class Backend(ABC):
 
     def key_text(self, table: SyncedTable, key: Key) -> tuple[str, list[object]]:
         """Return an SQL expression, and its arguments, for the text that represents `key` in the change log."""
-        key_parts = [self.to_parameter(table, *it) for it in zip(table.key, key, strict=True)]
+        key_parts = [self.to_parameter(table, *cell) for cell in zip(table.key, key, strict=True)]
         return self.key_sql(table, ["?"] * len(key)), key_parts
 
     def log_all(self, table: SyncedTable) -> None:
@@ -369,7 +373,7 @@ class Backend(ABC):
 
     def log_sql(self, table: SyncedTable, row: str, at_ms: str = "", log: str = "_pn_log") -> str:
         """Return the INSERT statement that adds a change-log line for the row alias `row`, such as `new`."""
-        key = self.key_sql(table, [f"{row}.{table.columns[it]}" for it in table.key])
+        key = self.key_sql(table, [f"{row}.{table.columns[column]}" for column in table.key])
         line = f"{literal(table.name)}, {key}, {at_ms or self.dialect['now_ms']}, {self.dialect['id']}"
         return f"INSERT INTO {log} (tbl, key, at_ms, id) SELECT {line}"
 
@@ -486,10 +490,10 @@ def pack_record(record: RowRecord) -> bytes:
 def unpack_record(packed: bytes) -> RowRecord:
     record = RowRecord(*msgpack.unpackb(packed, use_list=False))
     earlier: tuple[Any, ...] = record.earlier_checksums
-    notes: dict[str, Any] = dict(it for it in earlier if isinstance(it, tuple))
+    notes: dict[str, Any] = dict(change for change in earlier if isinstance(change, tuple))
     if notes:
         record = record._replace(
-            earlier_checksums=tuple(it for it in earlier if isinstance(it, int)),
+            earlier_checksums=tuple(change for change in earlier if isinstance(change, int)),
             conflict=WonConflict(*notes[record.context]) if record.context in notes else None,
         )
     return record._replace(outgoing=SendAttempt(*record.outgoing)) if record.outgoing else record

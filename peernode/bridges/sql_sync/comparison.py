@@ -85,7 +85,7 @@ class TableComparison:
             yield self._compare(store_keys, only_unknown=True)
         prefix = store_key_prefix(self._table.name)
         stored = (
-            it.key for it in self._node.scan(prefix, keyspace=self._keyspace, page=BRIDGE_BATCH_KEYS_MAX)
+            item.key for item in self._node.scan(prefix, keyspace=self._keyspace, page=BRIDGE_BATCH_KEYS_MAX)
         )
         while store_keys := list(islice(stored, BRIDGE_BATCH_KEYS_MAX)):
             yield self._compare(store_keys, only_unknown=True)
@@ -93,15 +93,19 @@ class TableComparison:
     def _compare(self, store_keys: list[bytes], *, only_unknown: bool) -> list[RowDifference]:
         backend, table = self._backend, self._table
         with self._read_transaction():
-            records = backend.get_records([it[:KEY_BYTES_MAX] for it in store_keys])
-            wanted = (it for it in store_keys if not (only_unknown and it[:KEY_BYTES_MAX] in records))
-            keys = {it: parsed[1] for it in wanted if (parsed := decode_store_key(it))}
+            records = backend.get_records([store_key[:KEY_BYTES_MAX] for store_key in store_keys])
+            wanted = (
+                store_key
+                for store_key in store_keys
+                if not (only_unknown and store_key[:KEY_BYTES_MAX] in records)
+            )
+            keys = {store_key: parsed[1] for store_key in wanted if (parsed := decode_store_key(store_key))}
             rows = self._read(keys)
-            states = {it: records.get(it, (RowRecord(), None)) for it in keys}
-            changed = {it for it in keys if states[it][0].is_changed(rows.get(it))}
-            logged = {it for it in changed if backend.is_logged(table, keys[it])}
+            states = {key: records.get(key, (RowRecord(), None)) for key in keys}
+            changed = {key for key in keys if states[key][0].is_changed(rows.get(key))}
+            logged = {store_key for store_key in changed if backend.is_logged(table, keys[store_key])}
         store = VersionStore(self._node, self._keyspace, is_valid_body)
-        stored = store.read(it for it in keys if it not in changed and len(it) <= KEY_BYTES_MAX)
+        stored = store.read(key for key in keys if key not in changed and len(key) <= KEY_BYTES_MAX)
         differing = []
         for store_key, (record, held_reason) in states.items():
             self.present_count += record.row is not None and store_key in rows
@@ -126,8 +130,8 @@ class TableComparison:
         backend, table = self._backend, self._table
         with suppress(IncompatibleRow):
             return {
-                self._store_key([it[name] for name in table.key]): it
-                for it in backend.read_many(table, keys.values())
+                self._store_key([row[name] for name in table.key]): row
+                for row in backend.read_many(table, keys.values())
             }
         rows = {}
         for store_key, key in keys.items():
@@ -139,12 +143,10 @@ class TableComparison:
     def _table_keys(self) -> Iterator[list[bytes]]:
         """Yield the keys of the table in batches. Only SQLite allows a NULL in a key, and such keys come first."""
         backend, table = self._backend, self._table
-        columns = [f"{table.sql}.{table.columns[it]}" for it in table.key]
-        select = (
-            f"SELECT {', '.join(backend.select_sql(table, it) for it in table.key)} FROM {table.sql} WHERE"
-        )
+        columns = [f"{table.sql}.{table.columns[column]}" for column in table.key]
+        select = f"SELECT {', '.join(backend.select_sql(table, column) for column in table.key)} FROM {table.sql} WHERE"
         order = f"ORDER BY {', '.join(columns)} LIMIT {BRIDGE_BATCH_KEYS_MAX}"
-        has_null = " OR ".join(f"{it} IS NULL" for it in columns)
+        has_null = " OR ".join(f"{column} IS NULL" for column in columns)
         with self._read_transaction():
             keys = backend.run(f"{select} {has_null} {order}") if backend.allows_null_keys else []
         yield [*map(self._store_key, keys)]
@@ -157,7 +159,7 @@ class TableComparison:
                 return
             yield [*map(self._store_key, keys)]
             after = f"AND ({', '.join(columns)}) > ({placeholders(len(columns))})"
-            last = [backend.to_parameter(table, *it) for it in zip(table.key, keys[-1], strict=True)]
+            last = [backend.to_parameter(table, *cell) for cell in zip(table.key, keys[-1], strict=True)]
 
     def _store_key(self, key: Any) -> bytes:
         return encode_store_key(self._table.name, tuple(key))

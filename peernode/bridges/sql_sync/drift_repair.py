@@ -41,12 +41,16 @@ class DriftRepair:
         Rows that may have been lost or reverted by accident are held back from synchronization. With `repairs`,
         they are restored from the cluster instead.
         """
-        first = {it.store_key for it in (yield from self._pass(table, compare(), repairs=repairs))}
+        first = {
+            difference.store_key for difference in (yield from self._pass(table, compare(), repairs=repairs))
+        }
         if not first:
             return
         # Compare again: if most rows vanished during the first pass, that pass saw only part of the loss.
         missing = [
-            it for it in (yield from self._pass(table, compare(), repairs=repairs)) if it.store_key in first
+            difference
+            for difference in (yield from self._pass(table, compare(), repairs=repairs))
+            if difference.store_key in first
         ]
         if missing:
             count, name = len(missing), name_of(missing[0])
@@ -64,10 +68,18 @@ class DriftRepair:
         missing: list[RowDifference] = []
         is_suspect, unlogged = False, 0
         for batch in comparison.batches():
-            new = [it for it in batch if it.kind in LOCAL_KINDS and not it.is_logged and not it.held_reason]
-            suspects = [it for it in batch if it.kind in LOCAL_KINDS and is_repairable(it.held_reason or "")]
-            changed = [it for it in new if it.kind is not DifferenceKind.MISSING]
-            missing += [it for it in new if it.kind is DifferenceKind.MISSING]
+            new = [
+                difference
+                for difference in batch
+                if difference.kind in LOCAL_KINDS and not difference.is_logged and not difference.held_reason
+            ]
+            suspects = [
+                difference
+                for difference in batch
+                if difference.kind in LOCAL_KINDS and is_repairable(difference.held_reason or "")
+            ]
+            changed = [difference for difference in new if difference.kind is not DifferenceKind.MISSING]
+            missing += [difference for difference in new if difference.kind is DifferenceKind.MISSING]
             reverted = self._reverted(table, changed)
             is_suspect |= bool(suspects or reverted) or len(missing) > UNLOGGED_DELETES_MAX
             if changed and not unlogged:
@@ -77,7 +89,9 @@ class DriftRepair:
             unlogged += len(changed)
             self._log_rows(table, changed)
             self._merger.receive(
-                it.store_key for it in batch if it.kind in (DifferenceKind.INCOMING, DifferenceKind.LOST)
+                difference.store_key
+                for difference in batch
+                if difference.kind in (DifferenceKind.INCOMING, DifferenceKind.LOST)
             )
             if repairs:
                 self._reset_records(table, suspects + reverted)
@@ -96,7 +110,7 @@ class DriftRepair:
         if not changed:
             return []
         with self._transaction(False):
-            return [it for it in changed if self._merger.is_reverted(it.store_key)]
+            return [difference for difference in changed if self._merger.is_reverted(difference.store_key)]
 
     def _hold_or_restore(
         self, table: SyncedTable, missing: list[RowDifference], *, repairs: bool

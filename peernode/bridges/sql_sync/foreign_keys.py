@@ -77,7 +77,7 @@ class ForeignKey(NamedTuple):
     @property
     def condition(self) -> str:
         """A WHERE condition for the child rows of one parent row, with placeholders for the parent's values."""
-        return " AND ".join(f"{it} = ?" for it in self.columns)
+        return " AND ".join(f"{column} = ?" for column in self.columns)
 
 
 class ParentChange(NamedTuple):
@@ -106,7 +106,8 @@ class Cascades(ABC):
         def values(key_parts: Key) -> Values:
             pairs = zip(table.key, key_parts, strict=True)
             return {
-                table.columns[name].lower(): self._backend.to_parameter(table, name, it) for name, it in pairs
+                table.columns[name].lower(): self._backend.to_parameter(table, name, value)
+                for name, value in pairs
             }
 
         changes = deque([ParentChange(table.sql, values(key), None if new_key is None else values(new_key))])
@@ -114,7 +115,7 @@ class Cascades(ABC):
         while changes:
             change = changes.popleft()
             for foreign_key in self._by_parent.get(change.table, ()):
-                if any(it.lower() not in change.old for it in foreign_key.parent_columns):
+                if any(column.lower() not in change.old for column in foreign_key.parent_columns):
                     # The parent columns are not unique, so SQLite rejects any use of this foreign key.
                     continue
                 old = referenced(foreign_key, change.old)
@@ -163,25 +164,30 @@ class Cascades(ABC):
         action = foreign_key.on_delete if change.new is None else foreign_key.on_update
         rows = f"{foreign_key.target} WHERE {foreign_key.condition}"
         further = self._by_parent.get(foreign_key.child, ())
-        names = list(dict.fromkeys(name.lower() for it in further for name in it.parent_columns))
+        names = list(
+            dict.fromkeys(name.lower() for further_key in further for name in further_key.parent_columns)
+        )
         matches = backend.run(
             f"SELECT {', '.join(names) or 1} FROM {rows} {'' if names else 'LIMIT 1'}", *old
         )
         if not matches or action not in (CASCADE, SET_NULL, SET_DEFAULT):
             return []
-        children = [dict(zip(names, it, strict=True)) for it in matches] if names else []
+        children = [dict(zip(names, match, strict=True)) for match in matches] if names else []
         if action == CASCADE and change.new is None:
             self._write(f"DELETE FROM {rows}", *old)
-            return [ParentChange(foreign_key.child, it, None) for it in children]
+            return [ParentChange(foreign_key.child, child, None) for child in children]
         columns = (change.new is None and foreign_key.reset_on_delete) or foreign_key.columns
         new = referenced(foreign_key, change.new) if change.new and action == CASCADE else []
-        terms = ["?" if new else "NULL" if action == SET_NULL else foreign_key.defaults[it] for it in columns]
+        terms = [
+            "?" if new else "NULL" if action == SET_NULL else foreign_key.defaults[column]
+            for column in columns
+        ]
         assignments = ", ".join(f"{name} = {term}" for name, term in zip(columns, terms, strict=True))
         self._write(
             f"UPDATE {foreign_key.target} SET {assignments} WHERE {foreign_key.condition}", *new, *old
         )
         assigned = self._assigned(foreign_key, terms, new)
-        return [ParentChange(foreign_key.child, it, it | assigned) for it in children]
+        return [ParentChange(foreign_key.child, child, child | assigned) for child in children]
 
 
 class SqliteCascades(Cascades):
@@ -200,7 +206,7 @@ class SqliteCascades(Cascades):
                 pairs = backend.run(SQLITE_COLUMNS, child, child, parent, key_id)
                 if any(target is None for _, target, _ in pairs):  # SQLite rejects such a key when it is used
                     continue
-                columns, targets = (tuple(quoted(it[index]) for it in pairs) for index in (0, 1))
+                columns, targets = (tuple(quoted(pair[index]) for pair in pairs) for index in (0, 1))
                 defaults = {quoted(name): f"({default or 'NULL'})" for name, _, default in pairs}
                 parent_sql = quoted(names[parent.lower()])
                 keys.append(
@@ -245,7 +251,7 @@ class PostgresCascades(Cascades):
             has_inheritors,
             *lists,
         ) in backend.run(POSTGRES_KEYS, table, table, table, list(synced)):
-            columns, targets, reset = (tuple(map(quoted, it)) for it in lists)
+            columns, targets, reset = (tuple(map(quoted, names)) for names in lists)
             actions = ACTIONS.get(on_delete, ""), ACTIONS.get(on_update, "")
             defaults = dict.fromkeys(columns, "DEFAULT")
             key = ForeignKey(child, columns, parent, targets, *actions, defaults, reset, has_inheritors)
@@ -258,16 +264,16 @@ class PostgresCascades(Cascades):
 
     def check_parents(self, where: str, key_parts: list[object]) -> None:
         """Raise IncompatibleRow if the row selected by `where` lacks its parent in an unsynchronized table."""
-        for it in self._outgoing:
-            pairs = zip(it.columns, it.parent_columns, strict=True)
+        for foreign_key in self._outgoing:
+            pairs = zip(foreign_key.columns, foreign_key.parent_columns, strict=True)
             matches = " AND ".join(f"parent.{target} = child.{column}" for column, target in pairs)
             if self._backend.run(
-                f"SELECT 1 FROM {it.child} AS child WHERE {where} AND num_nulls({', '.join(it.columns)}) = 0"
-                f" AND NOT EXISTS (SELECT FROM {it.parent} AS parent WHERE {matches})",
+                f"SELECT 1 FROM {foreign_key.child} AS child WHERE {where} AND num_nulls({', '.join(foreign_key.columns)}) = 0"
+                f" AND NOT EXISTS (SELECT FROM {foreign_key.parent} AS parent WHERE {matches})",
                 *key_parts,
             ):
                 raise IncompatibleRow(
-                    f"this row refers to a row that the local table {it.parent} lacks; insert that row"
+                    f"this row refers to a row that the local table {foreign_key.parent} lacks; insert that row"
                 )
 
     def _log_position(self) -> object:
@@ -283,4 +289,4 @@ class PostgresCascades(Cascades):
 
 
 def referenced(foreign_key: ForeignKey, row: Values) -> list[object]:
-    return [row[it.lower()] for it in foreign_key.parent_columns]
+    return [row[column.lower()] for column in foreign_key.parent_columns]

@@ -102,8 +102,8 @@ class RowMerger:
         backend = self._backend
         with self._transaction(False):
             pending_rows = {
-                encode_store_key(it.table, backend.parse_key(self.tables[it.table], it.key_text)): it
-                for it in backend.pending(self.tables, BRIDGE_BATCH_KEYS_MAX)
+                encode_store_key(row.table, backend.parse_key(self.tables[row.table], row.key_text)): row
+                for row in backend.pending(self.tables, BRIDGE_BATCH_KEYS_MAX)
             }
             if not pending_rows:
                 return False
@@ -112,8 +112,12 @@ class RowMerger:
             )
             unlogged = {store_key for store_key in stored if pending_rows[store_key].at_ms == UNKNOWN_MS}
             stored = self._old_deletes.complete(stored, unlogged)
-            absent = (it for it in unlogged if not (stored[it].versions or stored[it].doubt))
-            self._old_deletes.refresh({pending_rows[it].table for it in absent})
+            absent = (
+                store_key
+                for store_key in unlogged
+                if not (stored[store_key].versions or stored[store_key].doubt)
+            )
+            self._old_deletes.refresh({pending_rows[store_key].table for store_key in absent})
             moved = primary_key_changes.moved_rows(backend, pending_rows.values())
             outgoing = [
                 self._prepare_outgoing(
@@ -121,12 +125,12 @@ class RowMerger:
                 )
                 for store_key, pending in pending_rows.items()
             ]
-        if attempts := [(it.store_key, it.attempt) for it in outgoing if it.attempt]:
+        if attempts := [(row.store_key, row.attempt) for row in outgoing if row.attempt]:
             with self._transaction(True):
                 for store_key, attempt in attempts:
                     backend.set_record(store_key, attempt)
         refusals: dict[bytes, str] = {}
-        contexts = self._store.write((it.put for it in outgoing if it.put), refusals)
+        contexts = self._store.write((row.put for row in outgoing if row.put), refusals)
 
         def finish(row: OutgoingRow) -> None:
             pending, store_key, put, record, held_reason, _ = row
@@ -147,7 +151,7 @@ class RowMerger:
             if not put:
                 self._receive_row(store_key, stored[store_key])
 
-        sent_ms = max(self.sent_ms, *(it.pending.at_ms for it in outgoing))
+        sent_ms = max(self.sent_ms, *(row.pending.at_ms for row in outgoing))
         self._run_batch(outgoing, finish, {"sent_ms": str(sent_ms)})
         self.sent_ms = sent_ms
         return True
@@ -159,7 +163,9 @@ class RowMerger:
             with self._transaction(False):
                 stored = self._old_deletes.complete(stored)
             self._run_batch(
-                list(stored), lambda it: self._receive_row(it, stored[it]), {"token": token} if token else {}
+                list(stored),
+                lambda store_key: self._receive_row(store_key, stored[store_key]),
+                {"token": token} if token else {},
             )
 
     def recheck(
@@ -377,7 +383,7 @@ class RowMerger:
                 "in a conflict, the policy of the later change applies"
             )
         self._backend.clear_conflicts(
-            store_key, [change for it in stored.versions for change in body_of(it).resolves]
+            store_key, [change for version in stored.versions for change in body_of(version).resolves]
         )
         if is_open:
             for version in (*lost, winner):
@@ -395,7 +401,7 @@ class RowMerger:
             )
         if (
             record.row is None
-            and record.change in {it.change for it in lost}
+            and record.change in {version.change for version in lost}
             and self._backend.is_referenced(table)
         ):
             self.revived.add(store_key)
@@ -466,18 +472,21 @@ class RowMerger:
         backend, record = self._backend, self._backend.get_record(store_key)
         exact = record.row or {}
         rounded = {
-            name: it for name, it in record.local_values.items() if name in exact and name in table.columns
+            name: value
+            for name, value in record.local_values.items()
+            if name in exact and name in table.columns
         }
         if not rounded or self._rejection or (current := backend.read(table, key)) is None:
             return
         edited = differences(backend.preview(table, key, rounded) or {}, current)
         if values := {name: exact[name] for name in rounded if name not in edited}:
             current = self._write(table, key, values) or current
-            local_values = {name: it for name, it in record.local_values.items() if name not in values}
+            local_values = {name: value for name, value in record.local_values.items() if name not in values}
             backend.set_record(
                 store_key,
                 record._replace(
-                    local_values=local_values | differences({it: current[it] for it in values}, exact)
+                    local_values=local_values
+                    | differences({column: current[column] for column in values}, exact)
                 ),
             )
 

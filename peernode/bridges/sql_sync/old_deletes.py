@@ -56,8 +56,8 @@ class OldRowDeletes:
             if decoded := decode_store_key(store_key):
                 by_table.setdefault(decoded[0], {})[store_key] = versions
         for table, rows in by_table.items():
-            recorded = {it: known[it] for it in rows if it in known}
-            unknown = [it for it in rows if it in unlogged and it not in known]
+            recorded = {store_key: known[store_key] for store_key in rows if store_key in known}
+            unknown = [store_key for store_key in rows if store_key in unlogged and store_key not in known]
             stored = stored | self.of(table).complete(rows, recorded, unknown)
         return stored
 
@@ -74,7 +74,7 @@ class OldRowDeletes:
         """Remove a table's old deletes from the keyspace and from the database, yielding after each batch."""
         times: list[tuple[int, bytes]] = []
         for store_keys in self._backend.recorded_keys(table):
-            times += ((it.stored_ms, key) for key, it in self._deletes(store_keys).items())
+            times += ((version.stored_ms, key) for key, version in self._deletes(store_keys).items())
             yield
         selected = self.of(table).select(times)
         while batch := selected[-BRIDGE_BATCH_KEYS_MAX:]:

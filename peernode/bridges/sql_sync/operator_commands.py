@@ -153,7 +153,9 @@ def statuses(backend: Backend, *, with_synced: bool) -> Iterator[dict[str, Any]]
         for name in names:
             for store_keys in backend.recorded_keys(name):
                 synced = (
-                    it for it in store_keys if it not in unsynced and backend.get_record(it).row is not None
+                    store_key
+                    for store_key in store_keys
+                    if store_key not in unsynced and backend.get_record(store_key).row is not None
                 )
                 yield from ({**row_fields(store_key), "status": "synced", "why": ""} for store_key in synced)
 
@@ -206,7 +208,7 @@ def resolve(backend: Backend, node: Client, conflict_id: str, *, takes_other: bo
         change for (change,) in backend.run("SELECT id FROM _pn_conflicts WHERE key = ?", store_key)
     )
     record = backend.get_record(store_key)
-    if any(it.change not in (*listed, record.change, *record.past) for it in stored.current):
+    if any(version.change not in (*listed, record.change, *record.past) for version in stored.current):
         raise PeernodeError(
             "the row has changed on another node since the conflict was recorded",
             code="conflict",
@@ -217,7 +219,7 @@ def resolve(backend: Backend, node: Client, conflict_id: str, *, takes_other: bo
         body_of(resolve_siblings(stored).winner).policy,
         listed,
     )
-    past = nearest_ancestors((it.change for it in stored.versions), record.past)
+    past = nearest_ancestors((version.change for version in stored.versions), record.past)
     version = ItemVersion(os.urandom(ID_BYTES), past, round(time.time() * 1000), status["name"], body)
     store.write([VersionWrite(store_key, version.as_edit_of(version.node, *stored.versions), stored.context)])
 

@@ -97,7 +97,7 @@ class PostgresBackend(Backend):
 
         A foreign-key cascade must also find rows that were inserted after the transaction began.
         """
-        cascades = writes and any(it.has_children for it in self._cascades.values())
+        cascades = writes and any(cascades.has_children for cascades in self._cascades.values())
         self._rows_read = {} if cascades else None
         isolation = "READ COMMITTED" if cascades else "REPEATABLE READ"
         self._session.begin(isolation, self._table_oids, AS_REPLICA if writes else "")
@@ -167,9 +167,11 @@ class PostgresBackend(Backend):
         types = {column.lower(): type_name for _, column, type_name, *_ in column_rows}
         self._table_oids[sql] = oid
         self._has_rules |= self.run("SELECT relhasrules FROM pg_class WHERE oid = ?", oid)[0][0]
-        synced = [it for it in map(self._find, synced_names) if it] or [oid, *watched]
+        synced = [oid for oid in map(self._find, synced_names) if oid] or [oid, *watched]
         self._cascades[sql] = PostgresCascades(self, oid, synced)
-        return SyncedTable(name.lower(), sql, columns, tuple(it.lower() for it in key), defaults, types)
+        return SyncedTable(
+            name.lower(), sql, columns, tuple(column.lower() for column in key), defaults, types
+        )
 
     def _find(self, name: str) -> int | None:
         """Return the oid of `table` or `schema.table`, as it is spelled or else in lower case."""
@@ -233,10 +235,14 @@ class PostgresBackend(Backend):
     def _cluster_name(self, oid: int, name: str, synced_names: Collection[str], logged: str | None) -> str:
         """Return the name by which other databases know a table. It includes the schema only to tell two apart."""
 
-        def bare(it: str) -> str:
-            return it.split(".", 1)[-1].lower()
+        def bare(qualified: str) -> str:
+            return qualified.split(".", 1)[-1].lower()
 
-        namesakes = [it for it in synced_names if bare(it) == bare(name) and self._find(it) != oid]
+        namesakes = [
+            synced_name
+            for synced_name in synced_names
+            if bare(synced_name) == bare(name) and self._find(synced_name) != oid
+        ]
         if name.lower() in map(str.lower, namesakes):
             raise invalid_error(
                 f"{name}: the name of another table differs only in case", "rename one of the two tables"
@@ -295,20 +301,25 @@ class PostgresBackend(Backend):
             f" SELECT count(*) AS total, max(n) FILTER (WHERE at_ms != {UNKNOWN_MS}) AS logged,"
             f" max(n) FILTER (WHERE at_ms = {UNKNOWN_MS}) AS added"
             " FROM _pn_log WHERE tbl = wanted.tbl AND key = wanted.key) AS lines ORDER BY place",
-            [it.table for it in rows],
-            [it.key_text for it in rows],
+            [row.table for row in rows],
+            [row.key_text for row in rows],
         )
         return [
-            it._replace(id=xor_ids(*ids), line_count=total)
-            for it, (total, ids) in zip(rows, lines, strict=True)
+            row._replace(id=xor_ids(*ids), line_count=total)
+            for row, (total, ids) in zip(rows, lines, strict=True)
         ]
 
     def logged_ids(self, pending: PendingRow, ids: Collection[bytes]) -> list[bytes]:
         if not ids:
             return []
         sql = f"SELECT id FROM _pn_log WHERE tbl = ? AND key = ? AND at_ms = {UNKNOWN_MS}"
-        added = [it for (it,) in self.run(sql, pending.table, pending.key_text)]
-        parts = {xor_ids(change, it): change for change in ids for it in added if len(change) == ID_BYTES}
+        added = [change for (change,) in self.run(sql, pending.table, pending.key_text)]
+        parts = {
+            xor_ids(change, added_id): change
+            for change in ids
+            for added_id in added
+            if len(change) == ID_BYTES
+        }
         parts |= {change: change for change in ids}
         rows = self.run(
             "SELECT id FROM _pn_log WHERE tbl = ? AND key = ? AND id = ANY (?)",
@@ -316,7 +327,7 @@ class PostgresBackend(Backend):
             pending.key_text,
             list(parts),
         )
-        return list(dict.fromkeys(parts[it] for (it,) in rows))
+        return list(dict.fromkeys(parts[position] for (position,) in rows))
 
     def clear_pending(self, pending: PendingRow) -> None:
         """Delete the change-log lines of a row that has been sent.
@@ -396,7 +407,7 @@ class PostgresBackend(Backend):
             super().record_conflict(store_key, lost, kept, is_open=is_open)
 
     def key_sql(self, table: SyncedTable, key_parts: list[str]) -> str:
-        return f"jsonb_build_array({', '.join(f'{it}::text' for it in key_parts)})::text"
+        return f"jsonb_build_array({', '.join(f'{part}::text' for part in key_parts)})::text"
 
     def parse_key(self, table: SyncedTable, text: str) -> Key:
         def part(column: str, written: str) -> Value:
@@ -408,7 +419,7 @@ class PostgresBackend(Backend):
             return written
 
         try:
-            return tuple(part(*it) for it in zip(table.key, json.loads(text), strict=True))
+            return tuple(part(*cell) for cell in zip(table.key, json.loads(text), strict=True))
         except ValueError:  # logged before the table's primary key was redefined
             return (text,)
 

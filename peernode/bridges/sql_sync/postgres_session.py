@@ -214,7 +214,7 @@ class PostgresSession:
 
     def _execute(self, sql: str, *arguments: object) -> list[Any]:
         numbers = iter(range(1, len(arguments) + 1))
-        numbered = PLACEHOLDER.sub(lambda it: it[1] or f"${next(numbers)}", sql) if arguments else sql
+        numbered = PLACEHOLDER.sub(lambda match: match[1] or f"${next(numbers)}", sql) if arguments else sql
         try:
             cursor = self._connection.execute(numbered.encode(), arguments or None)
         except errors.InsufficientPrivilege as error:

@@ -47,12 +47,12 @@ class PostgresTriggers:
         Each trigger function is named after a hash of its body. It runs as its owner, so the application needs no
         privileges on the change log.
         """
-        lacking = {it.name for it in tables if not self._has_logged_all(it)}
-        for table in (it for it in tables if it.name in lacking):
+        lacking = {table.name for table in tables if not self._has_logged_all(table)}
+        for table in (table for table in tables if table.name in lacking):
             self._discard_partial_log(table)
         wanted = {
-            f"_pn_log_{blake2b(self._trigger_body(it).encode(), digest_size=8).hexdigest()}": it
-            for it in tables
+            f"_pn_log_{blake2b(self._trigger_body(table).encode(), digest_size=8).hexdigest()}": table
+            for table in tables
         }
         existing = dict(
             self._backend.run(
@@ -90,7 +90,9 @@ class PostgresTriggers:
             "SELECT tgrelid, prosrc FROM pg_trigger JOIN pg_proc ON pg_proc.oid = tgfoid"
             " WHERE tgname = '_pn_rows' AND pg_function_is_visible(tgfoid)"
         )
-        return {oid: it[1].replace("''", "'") for oid, source in rows if (it := LOGGED_NAME.search(source))}
+        return {
+            oid: match[1].replace("''", "'") for oid, source in rows if (match := LOGGED_NAME.search(source))
+        }
 
     def qualified(self, name: str) -> str:
         """Return the name of a table with its schema."""
@@ -149,7 +151,8 @@ class PostgresTriggers:
         move = primary_key_changes.record_move_sql(self._backend, table, self.qualified("_pn_moves"))
         old, new, each = (self._backend.log_sql(table, row, log=log) for row in ("old", "new", "it"))
         moved = " OR ".join(
-            f"old.{table.columns[it]} IS DISTINCT FROM new.{table.columns[it]}" for it in table.key
+            f"old.{table.columns[column]} IS DISTINCT FROM new.{table.columns[column]}"
+            for column in table.key
         )
         return (
             f"BEGIN IF tg_op = 'TRUNCATE' THEN EXECUTE {literal(each)} || ' FROM ' || tg_relid::regclass || ' AS it';"

@@ -19,7 +19,8 @@ MOVED_TO = b"moved to "
 def record_move_sql(backend: Backend, table: SyncedTable, moves: str = "_pn_moves") -> str:
     """Return the statement with which an UPDATE trigger records a changed key."""
     old, new = (
-        backend.key_sql(table, [f"{row}.{table.columns[it]}" for it in table.key]) for row in ("old", "new")
+        backend.key_sql(table, [f"{row}.{table.columns[column]}" for column in table.key])
+        for row in ("old", "new")
     )
     return f"INSERT INTO {moves} (tbl, key, new_key) SELECT {literal(table.name)}, {old}, {new}"
 
@@ -27,7 +28,7 @@ def record_move_sql(backend: Backend, table: SyncedTable, moves: str = "_pn_move
 def moved_rows(backend: Backend, pending_rows: Collection[PendingRow]) -> set[tuple[str, str]]:
     """Return (table, old key text) for those of `pending_rows` whose primary key was changed."""
     sql = f"SELECT DISTINCT tbl, key FROM _pn_moves WHERE key IN ({placeholders(len(pending_rows))})"
-    return set(backend.run(sql, *(it.key_text for it in pending_rows)))
+    return set(backend.run(sql, *(row.key_text for row in pending_rows)))
 
 
 def move_annotation(backend: Backend, table: SyncedTable, pending: PendingRow) -> tuple[bytes, ...]:
@@ -57,4 +58,6 @@ def clear_moves(backend: Backend, pending: PendingRow) -> None:
 
 def move_target(body: RowBody) -> bytes | None:
     """Return the row's new keyspace key if this delete is part of a primary-key change, otherwise None."""
-    return next((it.removeprefix(MOVED_TO) for it in body.resolves if it.startswith(MOVED_TO)), None)
+    return next(
+        (resolved.removeprefix(MOVED_TO) for resolved in body.resolves if resolved.startswith(MOVED_TO)), None
+    )

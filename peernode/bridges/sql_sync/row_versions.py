@@ -125,7 +125,9 @@ class RowRecord(NamedTuple):
         earlier = before.earlier_checksums
         if before.row is not None and before.change != self.change:
             content = {
-                name: it for name, it in {**before.row, **before.local_values}.items() if name in columns
+                name: value
+                for name, value in {**before.row, **before.local_values}.items()
+                if name in columns
             }
             earlier = tuple(dict.fromkeys((checksum(content), *earlier)))[:ROW_CONTENTS_KEPT]
         return self._replace(earlier_checksums=earlier)
@@ -137,10 +139,12 @@ class RowRecord(NamedTuple):
         then made to a column that this database lacked, possibly a dropped one under its new name.
         """
         content = {
-            name: it for name, it in {**(self.row or {}), **self.local_values}.items() if name in columns
+            name: value
+            for name, value in {**(self.row or {}), **self.local_values}.items()
+            if name in columns
         }
         return (
-            [content[it] for it in dropped if it in content]
+            [content[column] for column in dropped if column in content]
             if self.earlier_checksums[:1] == (checksum(content),)
             else []
         )
@@ -157,7 +161,7 @@ class RowRecord(NamedTuple):
     def full_row(self) -> Row | None:
         """The synchronized row plus its non-NULL local-only columns, which another database may require."""
         return self.row and {
-            **{name: it for name, it in self.local_values.items() if it is not None},
+            **{name: value for name, value in self.local_values.items() if value is not None},
             **self.row,
         }
 
@@ -165,7 +169,7 @@ class RowRecord(NamedTuple):
         """Return whether an unchanged row must be resent, because the keyspace lost it or lacks some columns."""
         if not self.change or stored.has_lost(self.change, self.past):
             return bool(self.change)
-        is_current = any(it.change == self.change for it in stored.current)
+        is_current = any(version.change == self.change for version in stored.current)
         return is_current and len(self.full_row or ()) > len(self.row or ())
 
 
@@ -190,17 +194,20 @@ def resolve_siblings(stored: StoredVersions) -> RowResolution:
     All nodes reach the same result. Columns that the winner lacks are filled in from the losers.
     """
     candidates = sorted(
-        stored.current, key=lambda it: (it.at_ms, it.change, len(body_of(it).row or ()), it.packed)
+        stored.current,
+        key=lambda version: (version.at_ms, version.change, len(body_of(version).row or ()), version.packed),
     )
     policy = body_of(candidates[-1]).policy
     if policy == FIRST:
-        candidates.sort(key=lambda it: (it.at_ms != UNKNOWN_MS, -it.at_ms))
+        candidates.sort(key=lambda version: (version.at_ms != UNKNOWN_MS, -version.at_ms))
     *others, winner = candidates
     row = body_of(winner).row
     for other in reversed(others):
         row = row and (body_of(other).row or {}) | row
-    past = nearest_ancestors((it.change for it in stored.versions if it.change != winner.change), winner.past)
-    losers = [it for it in others if not rows_agree(body_of(it).row, row)]
+    past = nearest_ancestors(
+        (version.change for version in stored.versions if version.change != winner.change), winner.past
+    )
+    losers = [other for other in others if not rows_agree(body_of(other).row, row)]
     merged = winner._replace(past=past, body=body_of(winner)._replace(row=row)).with_merged_history(
         stored.versions
     )
@@ -215,9 +222,9 @@ def is_valid_body(body: Any) -> bool:
     match body:
         case (None | dict() as row, str(policy), tuple(resolves)) if row != {} and policy in POLICIES:
             are_values = all(
-                isinstance(name, str) and isinstance(it, Value) for name, it in (row or {}).items()
+                isinstance(name, str) and isinstance(value, Value) for name, value in (row or {}).items()
             )
-            return are_values and all(isinstance(it, bytes) for it in resolves)
+            return are_values and all(isinstance(resolved, bytes) for resolved in resolves)
     return False
 
 
@@ -241,7 +248,8 @@ def differences(row: Mapping[str, Value], base: Mapping[str, Value]) -> Row:
 def checksum(row: Row) -> int:
     """Return a checksum that is the same for equal rows, in which 1.0 equals 1."""
     values = [
-        (name, int(it) if isinstance(it, float) and it.is_integer() else it) for name, it in row.items()
+        (name, int(value) if isinstance(value, float) and value.is_integer() else value)
+        for name, value in row.items()
     ]
     return crc32(ascii(sorted(values)).encode())
 
@@ -261,16 +269,18 @@ def decode_store_key(store_key: bytes) -> tuple[str, Key] | None:
         table, *key = from_text(store_key)
     except (ValueError, TypeError, RecursionError):
         return None
-    is_valid = isinstance(table, str) and all(isinstance(it, Value) for it in key)
+    is_valid = isinstance(table, str) and all(isinstance(value, Value) for value in key)
     return (table, tuple(key)) if is_valid and encode_store_key(table, tuple(key)) == store_key else None
 
 
 def as_text(values: object) -> str:
     """Encode values as compact JSON, with each blob as `{"$hex": "00ff"}`."""
     return json.dumps(
-        values, ensure_ascii=False, separators=(",", ":"), default=lambda it: {"$hex": it.hex()}
+        values, ensure_ascii=False, separators=(",", ":"), default=lambda blob: {"$hex": blob.hex()}
     )
 
 
 def from_text(text: str | bytes) -> Any:
-    return json.loads(text, object_hook=lambda it: bytes.fromhex(it["$hex"]) if list(it) == ["$hex"] else it)
+    return json.loads(
+        text, object_hook=lambda fields: bytes.fromhex(fields["$hex"]) if list(fields) == ["$hex"] else fields
+    )

@@ -78,7 +78,7 @@ class SqliteBackend(Backend):
             path, timeout=BUSY_TIMEOUT_S, isolation_level=None, cached_statements=500
         )
         self._file = os.open(path, os.O_PATH)  # closing such a descriptor releases no locks
-        self._connection.text_factory = lambda it: it.decode(errors="surrogateescape")
+        self._connection.text_factory = lambda raw: raw.decode(errors="surrogateescape")
         try:
             self.run("PRAGMA foreign_keys=OFF")
             self.run("PRAGMA synchronous=FULL")  # a lost commit would make a sent row look new
@@ -219,7 +219,12 @@ class SqliteBackend(Backend):
             "SELECT name, dflt_value, pk FROM pragma_table_xinfo(?) WHERE NOT hidden", name
         )
         key = self._key_of(
-            name, [column for column, _, position in sorted(column_rows, key=lambda it: it[2]) if position]
+            name,
+            [
+                column
+                for column, _, position in sorted(column_rows, key=lambda column_row: column_row[2])
+                if position
+            ],
         )
         columns = {column.lower(): quoted(column) for column, _, _ in column_rows}
         defaults: Row = {}
@@ -227,9 +232,9 @@ class SqliteBackend(Backend):
             with suppress(sqlite3.OperationalError):  # the default calls an application-defined function
                 defaults[column.lower()] = self.run(f"SELECT {default or 'NULL'}")[0][0]
         table = SyncedTable(
-            name.lower(), quoted(name), columns, tuple(it.lower() for it in key), defaults, {}
+            name.lower(), quoted(name), columns, tuple(column.lower() for column in key), defaults, {}
         )
-        self._check_triggers(table, {it.lower() for it in synced_names})
+        self._check_triggers(table, {synced_name.lower() for synced_name in synced_names})
         self._synced |= {table.name, *map(str.lower, synced_names)}
         return table
 
@@ -242,7 +247,9 @@ class SqliteBackend(Backend):
         indexes = self.run('SELECT name, origin, partial FROM pragma_index_list(?) WHERE "unique"', name)
         if primary and not any(origin == "pk" for _, origin, _ in indexes):  # the primary key is the rowid
             raise auto_increment_error(name, primary[0])
-        not_null = {it for (it,) in self.run('SELECT name FROM pragma_table_info(?) WHERE "notnull"', name)}
+        not_null = {
+            column for (column,) in self.run('SELECT name FROM pragma_table_info(?) WHERE "notnull"', name)
+        }
         key = primary
         for index, _, is_partial in indexes:
             parts = self.run("SELECT name, coll FROM pragma_index_xinfo(?) WHERE key", index)
@@ -275,7 +282,7 @@ class SqliteBackend(Backend):
                 hits.append((trigger, written))
             return sqlite3.SQLITE_OK
 
-        assigned = ", ".join(f"{it} = {it}" for it in table.columns.values())
+        assigned = ", ".join(f"{column} = {column}" for column in table.columns.values())
         self._connection.set_authorizer(note)
         try:
             for sql in ("INSERT INTO {0} DEFAULT VALUES", "UPDATE {0} SET {1}", "DELETE FROM {0}"):
@@ -301,7 +308,9 @@ class SqliteBackend(Backend):
         lacking = set()
         for table in tables:
             old, new = (self.log_sql(table, row) for row in ("old", "new"))
-            moved = " OR ".join(f"old.{table.columns[it]} IS NOT new.{table.columns[it]}" for it in table.key)
+            moved = " OR ".join(
+                f"old.{table.columns[column]} IS NOT new.{table.columns[column]}" for column in table.key
+            )
             bodies = {"insert": new, "update": f"{old} WHERE {moved}; {new}", "delete": old}
             bodies["move"] = f"{primary_key_changes.record_move_sql(self, table)} WHERE {moved}"
             for kind, body in bodies.items():
@@ -328,7 +337,7 @@ class SqliteBackend(Backend):
         self._cascades.follow(table, key, new_key)
 
     def key_sql(self, table: SyncedTable, key_parts: list[str]) -> str:
-        return " || ',' || ".join(f"quote({it})" for it in key_parts)
+        return " || ',' || ".join(f"quote({part})" for part in key_parts)
 
     def key_text(self, table: SyncedTable, key: Key) -> tuple[str, list[object]]:
         """Return an SQL expression, and its arguments, for the text that represents `key` in the change log.
@@ -336,10 +345,10 @@ class SqliteBackend(Backend):
         Text with a NUL character is quoted in Python, because SQLite's `quote()` truncates it. The triggers
         therefore miss such a key, and only the periodic table comparison logs it.
         """
-        has_nul = [isinstance(it, str) and "\0" in it for it in key]
+        has_nul = [isinstance(value, str) and "\0" in value for value in key]
         text = " || ',' || ".join("?" if truncates else "quote(?)" for truncates in has_nul)
         return text, [
-            literal(str(it)) if truncates else it for it, truncates in zip(key, has_nul, strict=True)
+            literal(str(value)) if truncates else value for value, truncates in zip(key, has_nul, strict=True)
         ]
 
     def parse_key(self, table: SyncedTable, text: str) -> Key:
@@ -358,9 +367,12 @@ class SqliteBackend(Backend):
 
 def with_raw_text(sql: str, arguments: tuple[object, ...]) -> tuple[str, list[object]]:
     """Rewrite a statement to pass text as bytes. SQLite stores text that is not UTF-8, but Python cannot bind it."""
-    casts = ("CAST(? AS text)" if isinstance(it, str) else "?" for it in arguments)
-    raw = [it.encode(errors="surrogateescape") if isinstance(it, str) else it for it in arguments]
-    return PLACEHOLDER.sub(lambda it: it[1] or next(casts), sql), raw
+    casts = ("CAST(? AS text)" if isinstance(argument, str) else "?" for argument in arguments)
+    raw = [
+        argument.encode(errors="surrogateescape") if isinstance(argument, str) else argument
+        for argument in arguments
+    ]
+    return PLACEHOLDER.sub(lambda match: match[1] or next(casts), sql), raw
 
 
 def unquoted(text: str) -> Value:

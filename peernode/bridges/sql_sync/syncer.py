@@ -99,7 +99,7 @@ def sync(bridge: Bridge, address: str, names: list[str], policy: str, *, has_exp
                 if is_first:  # later, such an error may be due to a migration in progress
                     with backend.transaction():
                         if errors := describe_tables(backend, names)[1]:
-                            raise invalid_error("; ".join(it.message for it in errors), errors[0].hint)
+                            raise invalid_error("; ".join(error.message for error in errors), errors[0].hint)
                 if is_first and not has_explicit_keyspace:
                     bridge.claim_default_keyspace(*(f"the table {name!r}" for name in names))
                 is_first = False
@@ -179,8 +179,8 @@ class DatabaseSyncer:
                     self._resync_table(table)
             self._token = self._state["token"]
             tasks = [
-                ThrottledTask(it)
-                for it in (
+                ThrottledTask(steps)
+                for steps in (
                     self._publish_progress(),
                     self._retry_held(),
                     self._audit(),
@@ -255,7 +255,7 @@ class DatabaseSyncer:
 
     def _describe_tables(self) -> tuple[dict[str, SyncedTable], list[str]]:
         tables, errors = describe_tables(self._backend, self._names)
-        reasons, state = [it.message for it in errors], self._backend.state()
+        reasons, state = [error.message for error in errors], self._backend.state()
         for name, table in list(tables.items()):
             before = tuple(json.loads(state.get(f"key/{name}", "[]")))
             if before != table.key and set(before) == set(table.key):
@@ -349,7 +349,8 @@ class DatabaseSyncer:
             for table in self._merger.tables:
                 yield from (0 for _ in self._old_deletes.sweep(table, self._transaction))
             yield min(
-                (self._old_deletes.of(it).interval_s for it in self._merger.tables), default=AUDIT_INTERVAL_S
+                (self._old_deletes.of(table).interval_s for table in self._merger.tables),
+                default=AUDIT_INTERVAL_S,
             )
 
     def _publish_progress(self) -> Iterator[float]:
@@ -372,8 +373,11 @@ class DatabaseSyncer:
         with self._transaction(False):
             before = json.loads(self._state.get(f"columns/{table.name}", "null")) or table.columns
             self._merger.former_columns[table.name] = before
-            new = [it for it in table.columns if it not in before]
-            backfills = {it: [None, table.defaults.get(it), *backend.backfill_value(table, it)] for it in new}
+            new = [column for column in table.columns if column not in before]
+            backfills = {
+                column: [None, table.defaults.get(column), *backend.backfill_value(table, column)]
+                for column in new
+            }
         if self._state[due] == LACKED_TRIGGERS and self._has_lost_rows(table):
             bridge.log(
                 f"{table.name} was recreated without most of its rows, or from a backup: the missing rows come back."
@@ -401,7 +405,9 @@ class DatabaseSyncer:
             backend.set_state(due, "")  # from now on, a restored row that disappears again is a real delete
             backend.log_all(table)
         self._merger.send()  # changes that may have been sent just before a crash are among the oldest
-        stored = (it.key for it in bridge.node.scan(store_key_prefix(table.name), keyspace=bridge.keyspace))
+        stored = (
+            item.key for item in bridge.node.scan(store_key_prefix(table.name), keyspace=bridge.keyspace)
+        )
         while store_keys := list(islice(stored, BRIDGE_BATCH_KEYS_MAX)):
             self._merger.receive(store_keys)
             bridge.report(self._report)
@@ -419,16 +425,24 @@ class DatabaseSyncer:
         backend, merger = self._backend, self._merger
         with self._transaction(False):
             count_by_missing = Counter(
-                merger.is_missing(it) for batch in backend.recorded_keys(table.name) for it in batch
+                merger.is_missing(store_key)
+                for batch in backend.recorded_keys(table.name)
+                for store_key in batch
             )
             if not count_by_missing[True] or count_by_missing[True] > count_by_missing[False]:
                 return bool(count_by_missing[True])
             times: dict[bool | None, set[int]] = {True: set(), False: set(), None: set()}
-            for store_key in (it for batch in backend.recorded_keys(table.name) for it in batch):
+            for store_key in (
+                store_key for batch in backend.recorded_keys(table.name) for store_key in batch
+            ):
                 times[merger.is_missing(store_key)].add(backend.get_record(store_key).at_ms)
             if count_by_missing[True] > 1 and min(times[True]) > max(times[False], default=0):
                 return True
-            return any(merger.is_reverted(it) for batch in backend.recorded_keys(table.name) for it in batch)
+            return any(
+                merger.is_reverted(store_key)
+                for batch in backend.recorded_keys(table.name)
+                for store_key in batch
+            )
 
     @contextmanager
     def _transaction(self, writes: bool) -> Iterator[None]:

@@ -107,7 +107,7 @@ def repair(backend: Backend, node: Client, log: Callable[[str], None]) -> None:
         state["policy"],
         transaction,
     )
-    merger.tables = {it.name: it for it in comparable_tables(backend)[0]}
+    merger.tables = {table.name: table for table in comparable_tables(backend)[0]}
     merger.sent_ms = int(state["sent_ms"])
     for table in merger.tables.values():
         compare = partial(TableComparison, backend, node, keyspace, table, backend.transaction)
@@ -193,8 +193,9 @@ def has_bridge(backend: Backend, address: str, node: Client) -> bool:
     """
     bridge_id, location = backend.state().get("bridge"), location_of(address)
     return any(
-        it.get("id") == bridge_id and (it["place"] == location or bool(bridge_id and URL.match(address)))
-        for it in read_reports(node, "sync")
+        report.get("id") == bridge_id
+        and (report["place"] == location or bool(bridge_id and URL.match(address)))
+        for report in read_reports(node, "sync")
     )
 
 

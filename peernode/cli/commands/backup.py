@@ -141,7 +141,9 @@ def backup(context: Context, target: str, is_partial: bool, identity: bool) -> i
         ]
         keyspaces = restorable_keyspaces(candidates, report)
         database_savers = {
-            it["name"]: DATABASE_SAVERS.get(it["policy"]) for it in keyspaces if it["name"] not in sharded
+            keyspace["name"]: DATABASE_SAVERS.get(keyspace["policy"])
+            for keyspace in keyspaces
+            if keyspace["name"] not in sharded
         }
         length = partial(int, store_info(node)["keys"])
         with (
@@ -170,7 +172,11 @@ def backup(context: Context, target: str, is_partial: bool, identity: bool) -> i
                     save = database_savers.get(name)
                     is_database_saved = save is not None and save(node, name, saver, report)
                     for requested_ms, page in scan:
-                        rest = [it for it in page if not is_file_key(it.key)] if is_database_saved else page
+                        rest = (
+                            [item for item in page if not is_file_key(item.key)]
+                            if is_database_saved
+                            else page
+                        )
                         for item in fill_in_values(node, rest, name, report):
                             saver.add(item, time_ms() if isinstance(item, CollectionPart) else requested_ms)
                         step(len(page))
@@ -206,7 +212,9 @@ def timestamped_pages(
     request_times: deque[float] = deque()
     token, missing = (shards["token"] or None, shards["missing"]) if shards else (None, [])
     skipped = [
-        it["shard"] for it in missing if it.get("keyspace") == keyspace and it["state"] == "unavailable"
+        missing_data["shard"]
+        for missing_data in missing
+        if missing_data.get("keyspace") == keyspace and missing_data["state"] == "unavailable"
     ]
     resume_after: bytes | None = None
 
@@ -361,8 +369,8 @@ def restore(
                     interceptor=manual.get(name),
                 )
     unchanged = stats.live - report.count
-    withheld = {name: it.withheld for name, it in manual.items() if it.withheld}
-    settled = sum(it.settled for it in manual.values())
+    withheld = {name: restore.withheld for name, restore in manual.items() if restore.withheld}
+    settled = sum(restore.settled for restore in manual.values())
     report.extra_fields = {
         "existing": unchanged,
         "expired": stats.expired,
@@ -376,7 +384,7 @@ def restore(
         report.notes.append(INCOMPLETE_BACKUP)
     if stats.created:
         report.notes.append(f"created {', '.join(printable(name.encode()) for name in stats.created)}")
-    if kept := unchanged - settled - sum(it.withheld + it.failed for it in manual.values()):
+    if kept := unchanged - settled - sum(restore.withheld + restore.failed for restore in manual.values()):
         hint = "fww keyspaces always keep the first write" if overwrite else "use --overwrite to replace them"
         report.notes.append(f"existing keys left unchanged: {kept}; {hint}")
     if settled:
@@ -456,7 +464,7 @@ def live_items(
             continue
         if isinstance(item, CollectionPart) and (item.number == 1 or awaits_member):
             now_ms = time_ms()
-            awaits_member = all(0 < it.expires_ms <= now_ms for it in item.members)
+            awaits_member = all(0 < member.expires_ms <= now_ms for member in item.members)
             stats.expired += item.number == 1
             if awaits_member:
                 continue

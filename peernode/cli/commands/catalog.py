@@ -30,14 +30,20 @@ def catalog(context: Context, name: str | None) -> None:
     peernode catalog web
     """
     with context.connect() as node:
-        instances = sorted(node.catalog(name), key=lambda it: (it["service"], it["member"], it["port"]))
+        instances = sorted(
+            node.catalog(name),
+            key=lambda instance: (instance["service"], instance["member"], instance["port"]),
+        )
     output = context.output
     if output.is_json:
         for document in instances if output.form == "jsonl" else [instances]:
             output.document(document)
     elif instances:
         columns = ("service", "member", "address", "port", "weight", "state", "reason")
-        output.table([*map(str.upper, columns)], [[it.get(column) for column in columns] for it in instances])
+        output.table(
+            [*map(str.upper, columns)],
+            [[instance.get(column) for column in columns] for instance in instances],
+        )
     else:
         output.notice(f"no instance of {name or 'any service'} is registered")
 

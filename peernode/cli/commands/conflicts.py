@@ -149,15 +149,17 @@ def _from_siblings(
     """Return what to save of a key in conflict. Raises NotFound if one of its versions has just been replaced."""
     from ...bridges.saved_versions import winning_value  # slow to import, and rarely needed
 
-    listed = [it["value"] for it in siblings if it["value"]]
-    has_blobs, winner = any(split_value(it)[0] for it in listed), None
+    listed = [sibling["value"] for sibling in siblings if sibling["value"]]
+    has_blobs, winner = any(split_value(value)[0] for value in listed), None
     if has_blobs or winning_value(key, listed):
         read = partial(node.call, "kv.get", key=key, keyspace=keyspace)
-        values = [it["value"] or read(sibling=it["version"])["value"] for it in reversed(siblings)]
+        values = [
+            sibling["value"] or read(sibling=sibling["version"])["value"] for sibling in reversed(siblings)
+        ]
         if has_blobs:
             return BlobKey(key, values, None)
         winner = winning_value(key, values)
-    latest = [it for it in siblings if it["value"] is not None][-1]
+    latest = [sibling for sibling in siblings if sibling["value"] is not None][-1]
     saved = "the winner" if winner else "the latest"
     report.skip(
         Skipped(key, f"{len(siblings)} versions are in conflict; only {saved} was saved", is_failure=False)

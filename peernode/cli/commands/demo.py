@@ -315,7 +315,7 @@ def failed_checks(transaction: Transaction) -> list[str]:
     try:
         transaction.commit()
     except Conflict as conflict:
-        return [it["key"].decode() for it in conflict.details["seen"]]
+        return [seen["key"].decode() for seen in conflict.details["seen"]]
     return []
 
 
@@ -328,13 +328,17 @@ def check_balances(nodes: list[Client]) -> list[str | None]:
 
 
 def await_keyspace(node: Client, name: str) -> None:
-    wait_for(f"the keyspace {name}", lambda: any(it["name"] == name for it in node.keyspaces()) or None)
+    wait_for(
+        f"the keyspace {name}", lambda: any(keyspace["name"] == name for keyspace in node.keyspaces()) or None
+    )
 
 
 def await_full_mesh(nodes: list[Client]) -> None:
     def reaches_all(node: Client) -> bool:
         members = node.members()
-        return len(members) == 3 and all(it["state"] == "alive" and it["reached"] for it in members)
+        return len(members) == 3 and all(
+            member["state"] == "alive" and member["reached"] for member in members
+        )
 
     wait_for("each node to connect to its peers", lambda: all(map(reaches_all, nodes)) or None)
 
@@ -343,7 +347,10 @@ def await_state(observer: Client, name: str, *states: str) -> Member:
     """Wait until `observer` lists the member `name` in one of `states`, and return that row."""
     return wait_for(
         f"node {name} to be reported as {states[0]}",
-        lambda: next((it for it in observer.members() if it["name"] == name and it["state"] in states), None),
+        lambda: next(
+            (member for member in observer.members() if member["name"] == name and member["state"] in states),
+            None,
+        ),
     )
 
 

@@ -82,7 +82,7 @@ def doctor(context: Context) -> int:
     with context.connect() as node:
         reports, is_leaf = probe_members(node), "leaf" in node.status()
     findings, topology = merge_findings(reports), Topology(reports).view()
-    is_healthy = all(it["level"] == "warning" for it in findings)
+    is_healthy = all(finding["level"] == "warning" for finding in findings)
     names = [member["name"] for member, report in reports if report is not None]
     if context.output.is_json:
         context.output.document(
@@ -110,11 +110,12 @@ def probe_members(node: Client) -> MemberReports:
             raise
     local, *others = node.members()
     disk_findings = [
-        make_finding("disk", local["name"], it, "free some disk space") for it in node.health()["reasons"]
+        make_finding("disk", local["name"], reason, "free some disk space")
+        for reason in node.health()["reasons"]
     ]
     return [
         (local, ProbeReport(concerns=disk_findings, dials={}, is_here=True, hosts=[])),
-        *((it, None) for it in others),
+        *((member, None) for member in others),
     ]
 
 
@@ -159,19 +160,19 @@ def reported_findings(
     If the member reports a peer as down although that peer responded to `doctor`, the network path between the two
     is broken. A finding about the pair is then yielded instead, unless `Topology` reports it.
     """
-    responders = {it["name"]: it["id"] for it, other_report in reports if other_report is not None}
-    for it in report["concerns"]:
-        if it["check"] == "members" and it["about"] in responders:
-            if sites & {member["id"], responders[it["about"]]}:
+    responders = {other["name"]: other["id"] for other, other_report in reports if other_report is not None}
+    for finding in report["concerns"]:
+        if finding["check"] == "members" and finding["about"] in responders:
+            if sites & {member["id"], responders[finding["about"]]}:
                 continue
-            pair = " and ".join(sorted((member["name"], it["about"])))
+            pair = " and ".join(sorted((member["name"], finding["about"])))
             remedy = (
                 "both nodes are running; fix any `ports`, "
                 "`network` or `address` problem below, or wait for them to reconnect"
             )
             yield [], make_finding("members", pair, f"{pair} cannot communicate with each other", remedy)
         else:
-            yield [member["name"]], it
+            yield [member["name"]], finding
 
 
 def port_findings(reports: MemberReports, sites: set[str]) -> Iterator[NodeFinding]:

@@ -164,7 +164,9 @@ def status(context: Context, keyspace: str | None) -> None:
     """
     with context.connect() as node:
         directories = directory_statuses(node, keyspace)
-        doubts = [doubt for it in directories for doubt in it["doubts"]] or survey_reports(node, "files")[1]
+        doubts = [doubt for directory in directories for doubt in directory["doubts"]] or survey_reports(
+            node, "files"
+        )[1]
     for doubt in dict.fromkeys(doubts):
         context.output.notice(doubt)
     if context.output.is_json:
@@ -175,9 +177,13 @@ def status(context: Context, keyspace: str | None) -> None:
         header = ("FOLDER", "NODE", "KEYSPACE", "FILES", "PENDING", "CONFLICTS", "EQUAL")
         fields = ("folder", "node", "keyspace", "files", "pending", "conflict_count")
         context.output.table(
-            header, [[*map(it.get, fields), "yes" if it["equal"] else "no"] for it in directories]
+            header,
+            [
+                [*map(directory.get, fields), "yes" if directory["equal"] else "no"]
+                for directory in directories
+            ],
         )
-        for line in dict.fromkeys(line for it in directories for line in status_notes(it)):
+        for line in dict.fromkeys(line for directory in directories for line in status_notes(directory)):
             print(one_line(line))
 
 
@@ -265,8 +271,8 @@ def verify(context: Context, folder: Path, keyspace: str | None, subdirectory: s
     else:
         for path in repaired:
             print(f"{printable(path)}: repaired")
-        for it in differences:
-            print(one_line(f"{it['path']}: {it['why']}"))
+        for difference in differences:
+            print(one_line(f"{difference['path']}: {difference['why']}"))
         for caveat in caveats:
             context.output.notice(caveat)
         context.output.notice(f"{len(differences)} of {compared} paths differ from the keyspace {keyspace!r}")
@@ -304,7 +310,7 @@ def status_notes(directory: dict[str, Any]) -> list[str]:
         *([f"{node}: {NO_RESPONSE_MESSAGE}"] if directory.get("no_response") else []),
         *([NO_MAJORITY_MESSAGE] if directory.get("no_majority") else []),
         *(f"conflict in {directory['keyspace']}: {path}" for path in directory["conflicts"]),
-        *(f"skipped on {node}: {it['path']}: {it['why']}" for it in directory["left_out"]),
+        *(f"skipped on {node}: {skipped['path']}: {skipped['why']}" for skipped in directory["left_out"]),
         *([f"skipped on {node}: {more} more paths"] if more else []),
         *(f"changed only on {node}: {path}" for path in local_changes),
         *([f"changed only on {node}: {more_changes} more paths"] if more_changes else []),
@@ -319,10 +325,15 @@ class FilesGroup(CommandGroup):
 
     def parse_args(self, context: click.Context, args: list[str]) -> list[str]:
         takes_value = {
-            name for it in keep.params if isinstance(it, click.Option) and not it.is_flag for name in it.opts
+            name
+            for parameter in keep.params
+            if isinstance(parameter, click.Option) and not parameter.is_flag
+            for name in parameter.opts
         }
-        words = (it for previous, it in zip(["", *args], args, strict=False) if previous not in takes_value)
-        first, second, *_ = *(it for it in words if it == "--" or not it.startswith("-")), None, None
+        words = (
+            word for previous, word in zip(["", *args], args, strict=False) if previous not in takes_value
+        )
+        first, second, *_ = *(word for word in words if word == "--" or not word.startswith("-")), None, None
         # These subcommands need an argument, and version 0.3 took their names for directories.
         is_directory = first in ("history", "recover") and second in (None, "--") and Path(first).is_dir()
         if first is not None and first in self.commands and not is_directory:

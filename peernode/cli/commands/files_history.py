@@ -77,9 +77,10 @@ def history(context: Context, location: Path, path: str | None) -> int:
     peernode files history /etc/nginx/sites shop.conf
     """
     selection = select(context, location, path)
-    paths = (it for it in selection.history if is_within(it, [selection.scope]))
+    paths = (kept_path for kept_path in selection.history if is_within(kept_path, [selection.scope]))
     versions = sorted(
-        (kept for it in paths for kept in without_gaps(selection.history[it])), key=lambda it: it.at_ms
+        (kept for other_path in paths for kept in without_gaps(selection.history[other_path])),
+        key=lambda version: version.at_ms,
     )
     rows = list(map(describe, versions))
     if context.output.is_json:
@@ -87,7 +88,10 @@ def history(context: Context, location: Path, path: str | None) -> int:
     elif rows:
         context.output.table(
             ("TIME", "CHANGE", "BY", "SIZE", "PATH"),
-            [[format_time(it["at_ms"]), it["change"], it["node"], size_cell(it), it["path"]] for it in rows],
+            [
+                [format_time(row["at_ms"]), row["change"], row["node"], size_cell(row), row["path"]]
+                for row in rows
+            ],
         )
     else:
         context.output.notice("this machine has kept no earlier version")
@@ -132,7 +136,7 @@ def recover(
     selection = select(context, location, path)
     if arrived:
         selection = selection._replace(
-            history={name: by_arrival(it) for name, it in selection.history.items()}
+            history={name: by_arrival(versions) for name, versions in selection.history.items()}
         )
     root, output = selection.root, context.output
     if not root.is_dir():
@@ -245,7 +249,7 @@ def only_accident(replacer: Replacer, selection: Selection, choice: Choice, *, i
     the last change. With `is_refilled`, the directory was emptied locally, which has replaced no version, so only
     deleted files that are still missing qualify. A file that has the content already is not listed as skipped.
     """
-    last_ms = max((it.at_ms for it in choice.versions.values()), default=0)
+    last_ms = max((version.at_ms for version in choice.versions.values()), default=0)
     versions, skipped = {}, dict(choice.skipped)
     for target, kept in choice.versions.items():
         reason = ""
@@ -308,7 +312,7 @@ def print_recovery(
             text = f"the version of {format_time(kept.version.since_ms)}; this machine has missed later ones"
         print(printable(f"{row['path']}: {text}".encode()))
     for line in (
-        *(f"{it} was emptied, and is filled from the cluster" for it in emptied if it not in failures),
+        *(f"{path} was emptied, and is filled from the cluster" for path in emptied if path not in failures),
         *(f"left alone: {name}: {why}" for name, why in skipped.items()),
         *(f"not recovered: {name}: {why}" for name, why in failures.items()),
         *warnings,
@@ -319,7 +323,11 @@ def print_recovery(
 def select(context: Context, location: Path, path: str | None) -> Selection:
     """Read the history of the synchronized directory that is or contains `location`."""
     location = location.resolve()
-    candidates = ((it, archive) for it in (location, *location.parents) if (archive := find_history(it)))
+    candidates = (
+        (directory, archive)
+        for directory in (location, *location.parents)
+        if (archive := find_history(directory))
+    )
     if (found := next(candidates, None)) is None:
         raise NotFound(
             f"there is no history of {location} in {archive_path(location).parent}",
@@ -333,15 +341,20 @@ def select(context: Context, location: Path, path: str | None) -> Selection:
         context.note(f"some versions are not listed, because {segment} cannot be read")
     # A shell completes PATH relative to the current directory. A link is recovered itself, so it is not resolved.
     targets = [
-        Path(os.path.normpath(it / (path or ""))) for it in ([location, Path.cwd()] if path else [location])
+        Path(os.path.normpath(base / (path or "")))
+        for base in ([location, Path.cwd()] if path else [location])
     ]
-    targets += [it.parent.resolve() / it.name for it in targets]
+    targets += [target.parent.resolve() / target.name for target in targets]
     scopes = [
-        os.fsencode(it.relative_to(root)) if it != root else b"" for it in targets if it.is_relative_to(root)
+        os.fsencode(target.relative_to(root)) if target != root else b""
+        for target in targets
+        if target.is_relative_to(root)
     ]
     if not scopes:
         raise invalid_error(f"{path} is not inside {root}", "give PATH relative to DIR")
-    scope = next((it for it in scopes if any(is_within(kept, [it]) for kept in kept_versions)), scopes[0])
+    scope = next(
+        (scope for scope in scopes if any(is_within(kept, [scope]) for kept in kept_versions)), scopes[0]
+    )
     return Selection(root, archive_directory, kept_versions, scope, damaged)
 
 
@@ -349,7 +362,10 @@ def own_report(node: Client, root: Path) -> dict[str, Any]:
     """Return the report of this node's bridge for `root`. It is empty if there is none that the user may read."""
     place = own_name(node), str(root)
     with suppress(NotAllowed):
-        return next((it for it in read_reports(node, "files") if (it["node"], it["place"]) == place), {})
+        return next(
+            (report for report in read_reports(node, "files") if (report["node"], report["place"]) == place),
+            {},
+        )
     return {}
 
 
@@ -360,10 +376,10 @@ def reports_for(node: Client, root: Path) -> dict[str, Report]:
     """
     if not (own := own_report(node, root)):
         return {}
-    group = [it for it in read_reports(node, "files") if it["keyspace"] == own["keyspace"]]
+    group = [report for report in read_reports(node, "files") if report["keyspace"] == own["keyspace"]]
     with suppress(NotAllowed):
         group, _ = current_reports(node, own["keyspace"], group)
-    return {f"{it['place']} on {it['node']}": it for it in group}
+    return {f"{report['place']} on {report['node']}": report for report in group}
 
 
 def refill(
@@ -373,7 +389,7 @@ def refill(
 
     Returns those directories, and the reason for each directory that stays paused.
     """
-    paused = {name: it["paused"] for name, it in reports.items() if it["paused"]}
+    paused = {name: report["paused"] for name, report in reports.items() if report["paused"]}
     emptied = [name for name in paused if reports[name].get("is_emptied")]
     if emptied and not dry_run:
         node.call(
@@ -386,10 +402,10 @@ def refill(
         until_s = time.monotonic() + REFILL_WAIT_S
         while paused.keys() & emptied and time.monotonic() < until_s:
             time.sleep(POLL_S)
-            for name, it in reports_for(node, root).items():
-                if it["paused"]:
-                    paused[name] = it["paused"]
-                elif not it.get("no_response"):  # or the report may predate the pause
+            for name, report in reports_for(node, root).items():
+                if report["paused"]:
+                    paused[name] = report["paused"]
+                elif not report.get("no_response"):  # or the report may predate the pause
                     paused.pop(name, None)
     return emptied, {name: why for name, why in paused.items() if not (dry_run and name in emptied)}
 

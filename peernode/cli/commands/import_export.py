@@ -166,7 +166,7 @@ def look_up_shard_count(context: Context, name: str | None) -> int:
     """Return the number of shards of a keyspace, or 1 if it is not known to be sharded."""
     with context.connect() as node:
         keyspaces = node.keyspaces() if may_read_all(node) else []
-        return next((shard_count(it) for it in keyspaces if it["name"] == name), 1)
+        return next((shard_count(keyspace) for keyspace in keyspaces if keyspace["name"] == name), 1)
 
 
 def shard_count(keyspace: Keyspace) -> int:
@@ -353,7 +353,7 @@ def may_read_all(node: Client) -> bool:
     if "auth.whoami" not in node.info()["methods"]:
         return True
     identity = node.call("auth.whoami")
-    return identity["user"] == "default" or any(it["scope"] == "all-keys" for it in identity["grants"])
+    return identity["user"] == "default" or any(grant["scope"] == "all-keys" for grant in identity["grants"])
 
 
 def store_info(node: Client) -> StoreInfo:
@@ -385,8 +385,8 @@ def recheck_shards(node: Client, sharded: Sequence[str], *, is_partial: bool = F
 
 def sharded_names(node: Client, only: str | None = None) -> list[str]:
     """Return the names of all sharded keyspaces, or at most the one that `only` names."""
-    names = [it["name"] for it in node.keyspaces() if it.get("placement")]
-    return [it for it in names if only is None or it == normalize("NFC", only).strip()]
+    names = [keyspace["name"] for keyspace in node.keyspaces() if keyspace.get("placement")]
+    return [name for name in names if only is None or name == normalize("NFC", only).strip()]
 
 
 def damaged_key_text(*, may_be_remote: bool) -> str:

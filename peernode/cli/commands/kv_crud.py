@@ -326,7 +326,7 @@ def list_keys(
             for item in scanned:
                 sys.stdout.buffer.write(item["key"] + b"\n")
         else:
-            output.table(("KEY", "VALUE"), [(printable(it["key"]), item_cell(it)) for it in scanned])
+            output.table(("KEY", "VALUE"), [(printable(item["key"]), item_cell(item)) for item in scanned])
     if prefix.endswith("*") and not summary.count:
         stem = prefix.rstrip("*")
         output.notice(

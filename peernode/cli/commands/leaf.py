@@ -72,7 +72,7 @@ def list_leaves(context: Context, away_ms: int | None, problem_ms: int | None) -
             members = list(filter(patience.is_exceeded, member_problems(node)))
             leaves = list(filter(patience.is_exceeded, leaves))
         elif away_ms is not None:
-            leaves = [it for it in leaves if it["away_ms"] > away_ms and not it.get("replaced")]
+            leaves = [leaf for leaf in leaves if leaf["away_ms"] > away_ms and not leaf.get("replaced")]
         confirm_equality(node, leaves, reports)
         time_ms = node.info()["time_ms"]
     output = context.output
@@ -81,10 +81,12 @@ def list_leaves(context: Context, away_ms: int | None, problem_ms: int | None) -
     elif output.form == "jsonl":
         output.lines(leaves)
     elif leaves and problem_ms is not None:
-        output.table(("USER", "STATE", "FOR", "ID", "PROBLEMS"), [problem_row(it, patience) for it in leaves])
+        output.table(
+            ("USER", "STATE", "FOR", "ID", "PROBLEMS"), [problem_row(leaf, patience) for leaf in leaves]
+        )
     elif leaves:
         header = ("USER", "STATE", "MEMBER", "CONTACT", "UPLOAD", "ID", "VERSION", "TAGS", "DETAILS")
-        output.table(header, [leaf_row(it, time_ms) for it in leaves])
+        output.table(header, [leaf_row(leaf, time_ms) for leaf in leaves])
     elif problem_ms is None and away_ms is not None:
         output.notice("no leaf has been away for that long")
     elif problem_ms is None:
@@ -112,16 +114,16 @@ def confirm_equality(node: Client, leaves: list[Leaf], reports: list[Report]) ->
     """
     deadline_s = time.monotonic() + node.timeout_s
     groups = defaultdict[str, list[LeafBridge]](list)
-    for bridge in (it for row in leaves for it in row["bridges"]):
+    for bridge in (bridge for row in leaves for bridge in row["bridges"]):
         if bridge["equal"] or (bridge.get("subtotal") and bridge["state"] == "idle"):
             groups[bridge["keyspace"]].append(bridge)
     wholes = defaultdict[str, list[Report]](list)
-    for report in (it for it in reports if "subdirectory" not in it):
+    for report in (report for report in reports if "subdirectory" not in report):
         wholes[report["keyspace"]].append(report)
     for keyspace, bridges in groups.items():
         with suppress(NotAllowed):  # if the user may not ask the bridges, the daemon's result stands
             if stored := wholes[keyspace]:
-                names = (it.get("subdirectory", "") for it in bridges)
+                names = (bridge.get("subdirectory", "") for bridge in bridges)
                 is_late = time.monotonic() > deadline_s
                 current = [] if is_late else current_reports(node, keyspace, stored, names)[0]
                 is_confirmed = bool(current) and reports_agree(stored + current)

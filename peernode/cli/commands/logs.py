@@ -60,7 +60,7 @@ class ClusterLogReader:
         if any(member.get("network") == "metered" for member, _ in reports):
             self.interval_s = METERED_POLL_INTERVAL_S
         unresponsive = {member["id"]: member for member, page in reports if page is None}
-        for member in (unresponsive[it] for it in unresponsive.keys() - self._unresponsive):
+        for member in (unresponsive[name] for name in unresponsive.keys() - self._unresponsive):
             self._context.output.notice(
                 f"the log of {member['name']} is currently unavailable; {missing_report_reason(member)}"
             )
@@ -102,11 +102,11 @@ def logs(context: Context, follow: bool, of_all: bool, last: int, level: str) ->
     peernode logs -f --all
     """
     reader, lines = ClusterLogReader(context, last, all_members=of_all), []
-    for batch in poll(context, reader.read, lambda it: 0 if it.has_more else reader.interval_s):
+    for batch in poll(context, reader.read, lambda batch: 0 if batch.has_more else reader.interval_s):
         lines += batch.lines
         if batch.has_more:
             continue
-        for name, line in sorted(lines, key=lambda it: it[1]["at_ms"]):
+        for name, line in sorted(lines, key=lambda named_line: named_line[1]["at_ms"]):
             if line["level"] not in LEVELS[: LEVELS.index(level)]:
                 show(context, name, line, reader)
         lines.clear()
@@ -119,7 +119,8 @@ def show(context: Context, name: str, line: LogLine, reader: ClusterLogReader) -
         context.output.lines([{"node": name, **line}])
     else:
         fields = {
-            it: reader.names.get(text, text) if it == "peer" else text for it, text in line["fields"].items()
+            field: reader.names.get(text, text) if field == "peer" else text
+            for field, text in line["fields"].items()
         }
         text = f"{format_time(line['at_ms'])} {format_event(line['level'], line['event'], fields)}"
         width = reader.name_width

@@ -142,8 +142,8 @@ def leave(context: Context, force: bool, cancel: bool) -> None:
 def is_needed_by_sites(members: Sequence[Mapping[str, Any]]) -> bool:
     """Return whether the first member is a hub, other members are behind NAT, and no other hub is alive."""
     own, *others = members
-    has_sites = any(it.get("behind_nat") and it["state"] != "left" for it in others)
-    has_other_hub = any(not it.get("behind_nat") and it["state"] == "alive" for it in others)
+    has_sites = any(other.get("behind_nat") and other["state"] != "left" for other in others)
+    has_other_hub = any(not other.get("behind_nat") and other["state"] == "alive" for other in others)
     return has_sites and not has_other_hub and not own.get("behind_nat")
 
 
@@ -299,7 +299,7 @@ def members(context: Context, state: str | None, tags: tuple[str, ...], away_ms:
             node.status()  # refuses a user from whom tags are hidden, and who would get an empty list
         selected = [m for m in node.members() if matches(m, state, tags)]
         may_fail: list[str] = []
-        if any("witness" in it["roles"] for it in selected):
+        if any("witness" in member["roles"] for member in selected):
             with suppress(NotAllowed):  # the list itself needs no grant
                 may_fail = node.health().get("may_fail", [])
     output = context.output
@@ -326,7 +326,9 @@ def list_away(context: Context, state: str | None, tags: tuple[str, ...], away_m
     with context.connect() as node:
         if tags:
             node.status()  # as in `members`
-        away = [it for it in node.roster() if is_away(it, away_ms) and matches(it, state, tags)]
+        away = [
+            member for member in node.roster() if is_away(member, away_ms) and matches(member, state, tags)
+        ]
     output = context.output
     if output.form == "json":
         output.document(away)

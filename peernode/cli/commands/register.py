@@ -128,7 +128,7 @@ def register(
     peernode register backends/10.0.0.4:80 v7 -- ./serve --port 80
     """
     context, tree = with_timestamps(context), ProcessTree()
-    given = {name: it for name, it in instance.items() if it is not None}
+    given = {name: item for name, item in instance.items() if item is not None}
     if service is not None and (key is not None or keyspace is not None):
         raise click.UsageError("--service takes no KEY, VALUE or --keyspace; a command goes after --")
     full_key, value_of = plain_key(key, value, given) if service is None else instance_key(service, given)

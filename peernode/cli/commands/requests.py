@@ -169,7 +169,7 @@ def report_totals(output: Output, results: MemberResults) -> int:
 def report_replies(output: Output, topic: str, replies: Replies, want: int | None) -> None:
     """Print the replies to a plain request. Raises `PeernodeError` if too few are successful."""
     if output.is_json:
-        output.document([reply_json(*it) for it in zip(replies, replies.stdout, strict=True)])
+        output.document([reply_json(*pair) for pair in zip(replies, replies.stdout, strict=True)])
     else:
         for reply, stdout, stderr in zip(replies, replies.stdout, replies.stderr, strict=True):
             failure = failure_text("failed", reply.error, as_text(stdout), stderr)

@@ -356,7 +356,7 @@ def options_of_run(context: Context, name: str | None, data_dir: Path | None) ->
     """Return the options that select a data directory, with the defaults that `run` would use."""
     defaults = run.make_context("run", []).params
     given = {"name": name, "cluster": context.cluster or None, "data_dir": data_dir}
-    options: dict[str, Any] = {key: defaults[key] if it is None else it for key, it in given.items()}
+    options: dict[str, Any] = {key: defaults[key] if value is None else value for key, value in given.items()}
     return RunOptions(**options)
 
 

@@ -143,10 +143,10 @@ def retire(context: Context, file_or_id: str, key_file: Path | None, force: bool
         else "no member has joined with it"
     )
     context.output.notice(f"retired the secret {retired['id'][:8]}; {members}")
-    for it in retired.get("kept", ()):
-        late = f"; warning: it joined after {it['after_ban']} was revoked" if it["after_ban"] else ""
+    for kept in retired.get("kept", ()):
+        late = f"; warning: it joined after {kept['after_ban']} was revoked" if kept["after_ban"] else ""
         context.output.notice(
-            f"{it['name']} has the id {it['id']} and the address {it['address'] or '?'}{late}"
+            f"{kept['name']} has the id {kept['id']} and the address {kept['address'] or '?'}{late}"
         )
     if names := retired.get("unconfirmed"):
         context.note(

@@ -256,7 +256,8 @@ def show(
 
 def show_findings(context: Context, findings: list[verifying.SyncFinding], empty_message: str) -> None:
     cells = [
-        (it["table"] or "-", as_text(it["key"])[1:-1] or "-", it["status"], it["why"]) for it in findings
+        (finding["table"] or "-", as_text(finding["key"])[1:-1] or "-", finding["status"], finding["why"])
+        for finding in findings
     ]
     show(context, findings, ("TABLE", "KEY", "STATUS", "WHY"), cells, empty_message)
 

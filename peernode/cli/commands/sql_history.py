@@ -64,12 +64,12 @@ def history(context: Context, file: Path) -> None:
         return
     rows = [
         (
-            format_time(it.from_ms),
-            "-" if it.until_ms is None else format_time(it.until_ms),
-            it.states,
-            it.status,
+            format_time(period.from_ms),
+            "-" if period.until_ms is None else format_time(period.until_ms),
+            period.states,
+            period.status,
         )
-        for it in found
+        for period in found
     ]
     context.output.table(("FROM", "UNTIL", "STATES", "STATUS"), rows)
 
@@ -278,11 +278,11 @@ def recover_current(
         if isinstance(page_store, SentStore):  # there are no voters to ask
             copies = CopyPositions(node, keyspace)
             caught_up = catch_up(node, context.output, [])
-            warnings += (it["reason"] for it in awaited_parts(caught_up))
+            warnings += (missing["reason"] for missing in awaited_parts(caught_up))
             warnings += ["it reaches no other member"] * page_store.is_cut_off()
             absent = caught_up["unreachable"]
-            writers = {it.head.writer for it in page_store.editions()[:1]}
-            warnings += (f"it cannot reach {it}" for it in absent if it not in writers)
+            writers = {edition.head.writer for edition in page_store.editions()[:1]}
+            warnings += (f"it cannot reach {name}" for name in absent if name not in writers)
             if (why := await_image(page_store, listener)) and not any(
                 map(page_store.has_image, page_store.editions())
             ):
@@ -317,7 +317,7 @@ def recover_current(
             # Next to the file, a sender finds this whichever user and home it runs with.
             write_sidecar(target, successor_state(node.status()["cluster_id"], keyspace, head, fence))
             SenderFiles(target.resolve()).forget()
-    warnings = [f"the cluster may have a later version than this node: {it}" for it in warnings]
+    warnings = [f"the cluster may have a later version than this node: {warning}" for warning in warnings]
     notes += [f"the sender {head.writer} cannot be reached, and may have later changes"] * (
         head.writer in absent
     )

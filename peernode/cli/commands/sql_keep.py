@@ -199,7 +199,7 @@ def verify_replica(context: Context, path: Path, *, repair: bool) -> int:
     with context.connect() as node, progress_bar(context) as bar:
         reasons = differences(node, path, partial(show_progress, bar, path.name), repair=repair)
     if context.output.is_json:
-        rows = [{"table": "", "key": [], "status": "differs", "why": it} for it in reasons]
+        rows = [{"table": "", "key": [], "status": "differs", "why": reason} for reason in reasons]
         context.output.document({"equal": not reasons, "differences": rows})
     elif reasons:
         print(*map(one_line, reasons), sep="\n")
@@ -209,16 +209,16 @@ def verify_replica(context: Context, path: Path, *, repair: bool) -> int:
 
 
 def show_keep_status(context: Context, reports: list[dict[str, Any]]) -> None:
-    reports = sorted(reports, key=lambda it: it["current"] is not False)
+    reports = sorted(reports, key=lambda report: report["current"] is not False)
     header, rows = ["FILE", "NODE", "ROLE", "AGE", "PAGES", "EQUAL"], [*map(keep_status_row, reports)]
-    if collected := [it for it in reports if it["current"] is not None]:
+    if collected := [report for report in reports if report["current"] is not None]:
         header.append("CURRENT")
         words = {True: "yes", False: "no", None: "-"}
         rows = [(*row, words[report["current"]]) for row, report in zip(rows, reports, strict=True)]
-    if any(it["has_sender"] is not None for it in reports):
+    if any(report["has_sender"] is not None for report in reports):
         header.append("REPORTED")
         rows = [(*row, reported_text(report)) for row, report in zip(rows, reports, strict=True)]
-    if any(it["activity"] for it in reports):
+    if any(report["activity"] for report in reports):
         header.append("TRANSFER")
         rows = [(*row, transfer_text(report)) for row, report in zip(rows, reports, strict=True)]
     context.output.table(header, rows)
@@ -226,9 +226,11 @@ def show_keep_status(context: Context, reports: list[dict[str, Any]]) -> None:
         for problem in report["problems"]:
             subject = report["file"] if report["current"] is None else report["keyspace"]
             context.output.notice(f"{subject} on {report['node']}: {problem}")
-    if orphans := [it["keyspace"] for it in reports if it["has_sender"] is False]:
+    if orphans := [report["keyspace"] for report in reports if report["has_sender"] is False]:
         context.output.notice(f"no sender is known for: {first_names(orphans)}")
-    if silent := [it["keyspace"] for it in reports if (it["report_age_ms"] or 0) > FRESH_REPORT_MS_MAX]:
+    if silent := [
+        report["keyspace"] for report in reports if (report["report_age_ms"] or 0) > FRESH_REPORT_MS_MAX
+    ]:
         context.output.notice(
             f"no recent report from the sender of: {first_names(silent)}; see: peernode leaf list"
         )
@@ -242,10 +244,10 @@ def collection_doubts(node: Client, reports: list[dict[str, Any]]) -> list[str]:
     There is none unless a received copy is shown as current.
     """
     absent = []
-    if any(it["current"] for it in reports):
+    if any(report["current"] for report in reports):
         with suppress(NotAllowed):
-            members = (it for it in node.members() if "witness" not in it["roles"])
-            absent = [it["name"] for it in members if it["state"] not in ("alive", "left")]
+            members = (member for member in node.members() if "witness" not in member["roles"])
+            absent = [member["name"] for member in members if member["state"] not in ("alive", "left")]
     text = f"the collected copies may lack changes that are only on absent members: {first_names(absent)}"
     return [text] if absent else []
 
@@ -255,7 +257,7 @@ def first_names(names: list[str]) -> str:
 
 
 def collection_summary(copies: list[dict[str, Any]]) -> str:
-    behind = [it["keyspace"] for it in copies if not it["current"]]
+    behind = [copy["keyspace"] for copy in copies if not copy["current"]]
     counts = f"{len(copies) - len(behind)} of {len(copies)} collected copies are current"
     return f"not current: {first_names(behind)}; {counts}" if behind else counts
 

@@ -203,7 +203,7 @@ def ok_to_stop(context: Context, wait: int | None) -> int:
         context.output.document(report)
     else:
         print("ok to stop" if report["ok"] else "not ok to stop")
-        for line in (*report["reasons"], *(f"warning: {it}" for it in report["warnings"])):
+        for line in (*report["reasons"], *(f"warning: {warning}" for warning in report["warnings"])):
             print(f"  {one_line(line)}")
         if not report["ok"]:
             context.output.notice("if waiting does not help, `peernode health` lists the remedies")

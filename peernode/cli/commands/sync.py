@@ -100,8 +100,13 @@ def show_keys(context: Context, prefix: bytes, keyspace: str | None) -> None:
         output.notice("this node has no matching keys")
     else:
         rows = [
-            (printable(it["key"]), it["state"], ", ".join(it["missing"]) or "-", it["version"])
-            for it in records
+            (
+                printable(record["key"]),
+                record["state"],
+                ", ".join(record["missing"]) or "-",
+                record["version"],
+            )
+            for record in records
         ]
         output.table(("KEY", "STATE", "MISSING ON", "VERSION"), rows)
 

@@ -288,9 +288,15 @@ def mount_units(paths: list[str]) -> list[str]:
     systemd never retries a unit whose mount has failed at boot, so the mount must start it when it comes later.
     """
     table = MOUNT_TABLE.read_bytes().splitlines() if MOUNT_TABLE.exists() else []
-    points = {re.sub(rb"\\(\d{3})", lambda it: bytes([int(it[1], 8)]), line.split()[1]) for line in table}
-    used = (it for it in points - {b"/"} if any(Path(path).is_relative_to(os.fsdecode(it)) for path in paths))
-    escaped = (re.sub(rb"^\.|[^\w:./]", lambda it: b"\\x%02x" % it[0][0], point[1:]) for point in used)
+    points = {
+        re.sub(rb"\\(\d{3})", lambda match: bytes([int(match[1], 8)]), line.split()[1]) for line in table
+    }
+    used = (
+        mount_point
+        for mount_point in points - {b"/"}
+        if any(Path(path).is_relative_to(os.fsdecode(mount_point)) for path in paths)
+    )
+    escaped = (re.sub(rb"^\.|[^\w:./]", lambda match: b"\\x%02x" % match[0][0], point[1:]) for point in used)
     return sorted(f"{name.decode().replace('/', '-')}.mount" for name in escaped)
 
 
@@ -321,14 +327,14 @@ def unit_environment(parsed: click.Context) -> dict[str, object]:
     options = [variable for name, variable in variables_in_use(parsed).items() if name != "ticket"]
     names = ("PATH", *(options if is_daemon else CLIENT_VARIABLES))
     home = {"PEERNODE_HOME": daemon_registry.home()} if is_daemon or path_variable("PEERNODE_HOME") else {}
-    inherited = {it: os.environ[it] for it in names if os.environ.get(it)}
+    inherited = {name: os.environ[name] for name in names if os.environ.get(name)}
     return {**home, **inherited, **({} if is_daemon else {OWN_SOCKET_VARIABLE: 1})}
 
 
 def check_secret_files(parsed: click.Context) -> None:
     """Refuse a secret in place of its file, which the unit would publish, and a login that the unit would omit."""
     files = (
-        {f"--{it.replace('_', '-')}": parsed.params[it] for it in SECRET_FILE_PARAMETERS}
+        {f"--{parameter.replace('_', '-')}": parsed.params[parameter] for parameter in SECRET_FILE_PARAMETERS}
         if parsed.info_name == "run"
         else {PASSWORD_FILE_VARIABLE: password_file()}
     )

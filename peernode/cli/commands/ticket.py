@@ -116,7 +116,9 @@ def print_tickets(context: Context, tickets: list[dict[str, Any]]) -> None:
         header.append("USER")
         rows = [[*row, t["user"] or "-"] for row, t in zip(rows, tickets, strict=True)]
     context.output.table(header, rows)
-    if clients := [(it, t["id"], t["user"] or "-") for t in tickets for it in t.get("admitted", ())]:
+    if clients := [
+        (admitted, t["id"], t["user"] or "-") for t in tickets for admitted in t.get("admitted", ())
+    ]:
         print()
         context.output.table(("CLIENT", "TICKET", "USER"), clients)
 

@@ -99,7 +99,9 @@ def rates_of(row: Row, before: Row | None) -> Row:
 
     The rates are None if the member did not respond both times, or was restarted in between.
     """
-    has_samples = all(it and it["uptime_ms"] is not None and it["age_ms"] is None for it in (row, before))
+    has_samples = all(
+        sample and sample["uptime_ms"] is not None and sample["age_ms"] is None for sample in (row, before)
+    )
     if before is None or not has_samples or (elapsed_ms := row["uptime_ms"] - before["uptime_ms"]) <= 0:
         return {f"{name}_per_s": None for name in COUNTERS}
     return {

@@ -113,15 +113,18 @@ def trace(context: Context, key: str, keyspace: str | None, version: str | None,
 
 def build_timelines(traces: MemberTraces) -> list[WriteTimeline]:
     """Return a timeline for each write that appears in any node's trace, oldest first."""
-    writes = {it["version"]: it for _, key_trace in traces if key_trace for it in key_trace["writes"]}
+    writes = {
+        write["version"]: write for _, key_trace in traces if key_trace for write in key_trace["writes"]
+    }
     return [
-        build_timeline(write, traces) for write in sorted(writes.values(), key=lambda it: it["order"][-1])
+        build_timeline(write, traces)
+        for write in sorted(writes.values(), key=lambda write: write["order"][-1])
     ]
 
 
 def build_timeline(write: Write, traces: MemberTraces) -> WriteTimeline:
     steps = [step for member, key_trace in traces for step in member_steps(write, member, key_trace)]
-    steps.sort(key=lambda it: (it["what"] != "taken", it["at_ms"] is None, it["at_ms"] or 0))
+    steps.sort(key=lambda step: (step["what"] != "taken", step["at_ms"] is None, step["at_ms"] or 0))
     version = write["version"]
     held_by = [member["name"] for member, key_trace in traces if key_trace and key_trace["holds"] == version]
     return WriteTimeline(
@@ -140,7 +143,7 @@ def member_steps(write: Write, member: Member, key_trace: KeyTrace | None) -> It
         yield TimelineStep(node=name, what="silent", at_ms=None, cause=missing_report_reason(member))
         return
     steps: dict[str, TraceStep] = {}
-    for step in (it for it in key_trace["steps"] if it["version"] == write["version"]):
+    for step in (step for step in key_trace["steps"] if step["version"] == write["version"]):
         # Keep the first: a superseded write is resent until the version vector covers it.
         steps.setdefault(step["what"], step)
     if not steps.keys() & {"stored", "fetched", "lost"}:
@@ -158,7 +161,7 @@ def infer_state(write: Write, key_trace: KeyTrace) -> str:
         return "holds"
     if write["at_ms"] <= key_trace["since_ms"]:
         return "forgotten"
-    if any(supersedes(it, write) for it in key_trace["writes"]):
+    if any(supersedes(later, write) for later in key_trace["writes"]):
         return "skipped"
     return "held back" if write["by"] in key_trace["held_back"] else "lacks"
 
@@ -181,8 +184,8 @@ def supersedes(later: Write, write: Write) -> bool:
 
 def format_timeline(timeline: WriteTimeline, all_timelines: list[WriteTimeline]) -> Iterator[str]:
     labels = {
-        it["version"]: f"{it['by'] or 'the voters'}, {it['what']} at {time_of_day(it)}"
-        for it in all_timelines
+        other["version"]: f"{other['by'] or 'the voters'}, {other['what']} at {time_of_day(other)}"
+        for other in all_timelines
     }
     holders = f"; now on {', '.join(timeline['held_by'])}" if timeline["held_by"] else ""
     yield (

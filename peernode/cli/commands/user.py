@@ -83,9 +83,9 @@ def add(
     peernode user add shop17 --read prices --write till/shop17 --read-topics fleet.
     """
     grants = [
-        *(("read", keyspace_scope(it)) for it in read),
-        *(("write", keyspace_scope(it)) for it in write),
-        *(("read", topics_scope(it)) for it in read_topics),
+        *(("read", keyspace_scope(keyspace)) for keyspace in read),
+        *(("write", keyspace_scope(keyspace)) for keyspace in write),
+        *(("read", topics_scope(topic)) for topic in read_topics),
     ]
     response = change(context, "user.add", name=name)
     tell(context, response, f"added the user {name}", f"{name} exists already")
@@ -157,8 +157,8 @@ def has_files(context: Context, keyspace: str) -> bool:
     with suppress(PeernodeError), context.connect() as node:
         if keyspace and node.keyspace(keyspace)["policy"] == "manual":
             first = islice(node.scan(keyspace=keyspace, page=KEYS_SAMPLED), KEYS_SAMPLED)
-            return any(unpack_file_version(it.value or b"") for it in first) or any(
-                it["keyspace"] == keyspace for it in read_reports(node, "files")
+            return any(unpack_file_version(item.value or b"") for item in first) or any(
+                report["keyspace"] == keyspace for report in read_reports(node, "files")
             )
     return False
 
@@ -241,14 +241,14 @@ def list_users(context: Context) -> None:
             users += page
     rows = [
         (
-            it["name"],
-            sum(not credential["expired"] for credential in it["credentials"]),
-            ", ".join(given["text"] for given in it["grants"]) or "-",
+            user["name"],
+            sum(not credential["expired"] for credential in user["credentials"]),
+            ", ".join(given["text"] for given in user["grants"]) or "-",
         )
-        for it in users
+        for user in users
     ]
     header = ("NAME", "CREDENTIALS", "GRANTS")
-    print_list(context, [jsonable(it) for it in users], header, rows, [*map(user_note, users)])
+    print_list(context, [jsonable(user) for user in users], header, rows, [*map(user_note, users)])
 
 
 def user_note(found: dict[str, Any]) -> str:
@@ -267,12 +267,12 @@ def show(context: Context, name: str) -> None:
     if context.output.is_json:
         context.output.document(jsonable(found))
         return
-    rows = [("grant", it["text"] + mark(it)) for it in found["grants"]]
-    for it in found["credentials"]:
-        verb = "expired" if it["expired"] else "expires"
-        expiry = f"  {verb} at {format_time(it['expires_ms'])}" if it["expires_ms"] else ""
-        ticket = f"  from the ticket {it['ticket']}" if it["ticket"] else ""
-        rows.append((it["kind"], it["id"] + expiry + ticket + mark(it)))
+    rows = [("grant", grant["text"] + mark(grant)) for grant in found["grants"]]
+    for credential in found["credentials"]:
+        verb = "expired" if credential["expired"] else "expires"
+        expiry = f"  {verb} at {format_time(credential['expires_ms'])}" if credential["expires_ms"] else ""
+        ticket = f"  from the ticket {credential['ticket']}" if credential["ticket"] else ""
+        rows.append((credential["kind"], credential["id"] + expiry + ticket + mark(credential)))
     if note := user_note(found):
         rows.append(("note", note))
     context.output.table(("user", name), rows)
@@ -289,16 +289,16 @@ def log(context: Context, name: str | None) -> None:
     changes: list[dict[str, Any]] = []
     with context.connect() as node:
         while page := node.call("user.log", name=name, skip=len(changes), limit=PAGE_ROWS):
-            changes += ({**it, "grant": it["grant"] and jsonable(it["grant"])} for it in page)
+            changes += ({**change, "grant": change["grant"] and jsonable(change["grant"])} for change in page)
     rows = [
         (
-            format_time(it["at_ms"]),
-            *(it[field] for field in ("node", "uid", "user", "change")),
-            it["grant"]["text"] if it["grant"] else it["credential"] or "",
+            format_time(change["at_ms"]),
+            *(change[field] for field in ("node", "uid", "user", "change")),
+            change["grant"]["text"] if change["grant"] else change["credential"] or "",
         )
-        for it in changes
+        for change in changes
     ]
-    notes = [FROM_REVOKED if it.get("from_revoked") else "" for it in changes]
+    notes = [FROM_REVOKED if change.get("from_revoked") else "" for change in changes]
     print_list(context, changes, ("TIME", "NODE", "UID", "USER", "CHANGE", "SUBJECT"), rows, notes)
 
 
@@ -320,9 +320,9 @@ def parse_scope(
     flags = {"all-keys": all_keyspaces, "status": status, "scripts": scripts}
     scopes: list[dict[str, Any]] = [
         *map(keyspace_scope, keyspace),
-        *({"scope": "keys", "keyspace": "locks", "prefix": encoded(it)} for it in locks),
+        *({"scope": "keys", "keyspace": "locks", "prefix": encoded(text)} for text in locks),
         *map(topics_scope, topics),
-        *({"scope": "cache", "prefix": encoded(it)} for it in cache),
+        *({"scope": "cache", "prefix": encoded(text)} for text in cache),
         *({"scope": scope} for scope, is_given in flags.items() if is_given),
     ]
     if len(scopes) != 1 or len(prefix) > 1:

@@ -42,7 +42,7 @@ class WatchCommand(ClientCommand):
     def parse_args(self, context: click.Context, args: list[str]) -> list[str]:
         rest = super().parse_args(context, args)
         if not context.resilient_parsing:
-            has_away, has_problems = (context.params[it] is not None for it in ("away_ms", "problem_ms"))
+            has_away, has_problems = (context.params[name] is not None for name in ("away_ms", "problem_ms"))
             if context.params["states"] and (has_away or has_problems):
                 option = "--away" if has_away else "--problems"
                 raise click.UsageError(
@@ -146,7 +146,7 @@ def watch_problems(context: Context, patience: Patience, command: list[str]) -> 
             context, change, command, {"problem": change["why"], "last_seen": last_seen}, COMMAND_MAX_S
         )
 
-    shortest_ms = min(it for it in patience if it is not None)
+    shortest_ms = min(limit_ms for limit_ms in patience if limit_ms is not None)
     interval_s = min(max(shortest_ms / 10_000, POLL_MIN_S), POLL_MAX_S)
     alerts, outbox = SiteAlerts(patience), Outbox(deliver, 4 * interval_s)
     for sites in poll_sites(context, interval_s, patience.problem_ms / 1000):
@@ -160,7 +160,7 @@ def roster_with_leaves(context: Context, refusals: set[str], node: Client) -> li
     """Return the roster, and the leaves in the same form. Each new reason for omitting the leaves is printed."""
     leaves = []
     try:
-        leaves = [it for it in all_leaves(node) if not it.get("replaced")]
+        leaves = [leaf for leaf in all_leaves(node) if not leaf.get("replaced")]
     except (NoDaemon, TimedOut):
         raise
     except PeernodeError as refusal:  # as on a witness, or without the grant `read --status`
@@ -194,8 +194,8 @@ def absence_changes(
     `reported` maps the id of each member that was reported as away to its name, and is updated. A machine that was
     reinstalled returns with another id, so it is matched by name. A member that was removed is not reported again.
     """
-    by_id = {it["id"]: it for it in roster}
-    present_by_name = {it["name"]: it for it in roster if it["present"]}
+    by_id = {member["id"]: member for member in roster}
+    present_by_name = {member["name"]: member for member in roster if member["present"]}
     for node, name in list(reported.items()):
         member = by_id.get(node) or present_by_name.get(name)
         if member is None or member["present"]:

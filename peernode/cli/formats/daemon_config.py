@@ -38,7 +38,12 @@ def load(context: click.Context, _: click.Parameter, path: Path | None) -> None:
     """Load the --config file into the command's defaults. A click callback; raises UsageError."""
     if path is None or context.resilient_parsing:
         return
-    options = {name: it for it in context.command.params for name in it.opts if name not in COMMAND_LINE_ONLY}
+    options = {
+        name: parameter
+        for parameter in context.command.params
+        for name in parameter.opts
+        if name not in COMMAND_LINE_ONLY
+    }
     defaults: dict[str, object] = {}
     locations = context.meta[LOCATIONS_KEY] = {}
     for name, value, line in parse_settings(read(path, context), path, context):
@@ -143,9 +148,9 @@ def to_option_value(option: click.Option, value: object, directory: Path, contex
     if isinstance(value, bool) and option.metavar == "[HOST:PORT]":
         return option.flag_value if value else None
     if isinstance(value, dict) and "=" in (option.metavar or ""):
-        value = [f"{name}={to_argument(it)}" for name, it in value.items()]
+        value = [f"{name}={to_argument(item)}" for name, item in value.items()]
     words = (
-        [to_argument(it) for it in value]
+        [to_argument(item) for item in value]
         if isinstance(value, list) and option.multiple
         else [to_argument(value)]
     )

@@ -37,7 +37,10 @@ class EnvironmentCommand(InheritingCommand):
 
     def __init__(self, *args: Any, **settings: Any) -> None:
         super().__init__(*args, **settings)
-        self.params = [it if it in GLOBAL_OPTIONS else EnvironmentOption(it) for it in self.params]
+        self.params = [
+            parameter if parameter in GLOBAL_OPTIONS else EnvironmentOption(parameter)
+            for parameter in self.params
+        ]
 
     def parse_args(self, context: click.Context, args: list[str]) -> list[str]:
         rest = super().parse_args(context, args)
@@ -119,7 +122,10 @@ def variables_in_use(context: click.Context) -> dict[str, str]:
 
 def typo_warnings(command: click.Command) -> Iterator[str]:
     """Yield a warning for each unknown variable that resembles a known one. Values may be secret, and are omitted."""
-    options = {it.opts[-1]: variable_name(it.opts[-1]).removeprefix(PREFIX) for it in command.params}
+    options = {
+        parameter.opts[-1]: variable_name(parameter.opts[-1]).removeprefix(PREFIX)
+        for parameter in command.params
+    }
     known = [*options.values(), *OTHER_VARIABLES]
     for name, value in sorted(os.environ.items()):
         if not name.upper().startswith(PREFIX) or name.removeprefix(PREFIX) in known:
@@ -127,9 +133,9 @@ def typo_warnings(command: click.Command) -> Iterator[str]:
         if not value or SERVICE_LINK.match(f"{name}={value}"):
             continue
         word = name[len(PREFIX) :].upper().replace("-", "_")
-        spellings = {*options, *(f"--{it.lower()}" for it in OTHER_VARIABLES)}
+        spellings = {*options, *(f"--{name.lower()}" for name in OTHER_VARIABLES)}
         option = suggest_option(f"--{word.lower().replace('_', '-')}", sorted(spellings))
-        matches = [PREFIX + it for it in get_close_matches(word, known, 1, TYPO_SIMILARITY)]
+        matches = [PREFIX + match for match in get_close_matches(word, known, 1, TYPO_SIMILARITY)]
         if option is not None and option.startswith("--"):
             matches.append(variable_name(option.split()[0]))
         if matches:

@@ -95,7 +95,9 @@ class ArchiveReader:
             if self.manifest["format"] != FORMAT:
                 hint = "restore the backup with the version of peernode that created it"
                 raise PeernodeError(f"{source} has an unknown format", code="invalid", hint=hint)
-            if any(type(self.manifest[it]) is not kind for it, kind in get_type_hints(Manifest).items()):
+            if any(
+                type(self.manifest[field]) is not kind for field, kind in get_type_hints(Manifest).items()
+            ):
                 raise ValueError("its manifest is invalid")
 
     def extract(self, directory: Path) -> None:

@@ -51,7 +51,8 @@ def find_socket(
         others = ", ".join(names)
         note(f"using node {daemons[0].name} (others: {others}); choose with --node")
     if os.getuid() != 0 and (
-        shared := {it.socket for it in shared_daemons()} - {it.socket for it in daemons}
+        shared := {registration.socket for registration in shared_daemons()}
+        - {registration.socket for registration in daemons}
     ):
         note(
             f"using your own node {daemons[0].name}; to use another user's node, add: --socket {min(shared)}"

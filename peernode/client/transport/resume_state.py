@@ -152,7 +152,8 @@ class EventResumeState:
         if self._replay_heads and (seq > self._replay_heads.get(stream, 0) or self._replay_remaining <= 0):
             # The replay is over.
             self._cursors = cursors | {
-                it: max(head, cursors.get(it, 0)) for it, head in self._replay_heads.items()
+                stream_id: max(head, cursors.get(stream_id, 0))
+                for stream_id, head in self._replay_heads.items()
             }
             self._replay_heads = {}
 
@@ -190,9 +191,10 @@ class WatchResumeState:
             return [Change("resync", b"", None, None, self.token)]
         midway = params.get("midway", previous_token)  # early releases omit this field
         changes = [
-            Change(it["type"], it["key"], it.get("value"), it["version"], midway) for it in params["events"]
+            Change(event["type"], event["key"], event.get("value"), event["version"], midway)
+            for event in params["events"]
         ]
-        changes[-1:] = [it._replace(token=params["token"]) for it in changes[-1:]]
+        changes[-1:] = [change._replace(token=params["token"]) for change in changes[-1:]]
         self.token, self.has_more = params["token"], params["more"]
         return changes
 
@@ -208,13 +210,13 @@ class MemberResumeState:
     def request(self) -> RpcRequest[dict[str, Any]]:
         last_seen = self._last_seen
         return requests.members_subscribe(
-            None if last_seen is None else [(node, *it) for node, it in last_seen.items()]
+            None if last_seen is None else [(node, *seen) for node, seen in last_seen.items()]
         )
 
     def on_subscribed(self, response: dict[str, Any]) -> None:
         listed = {node: (run, state) for node, run, state in response.get("heard", ())}
         last_seen = listed if self._last_seen is None else self._last_seen
-        self._last_seen = {node: it for node, it in last_seen.items() if node in listed}
+        self._last_seen = {node: seen for node, seen in last_seen.items() if node in listed}
 
     def on_notification(self, notice: Notice) -> None:
         if notice.method == "members.changed" and self._last_seen is not None:

@@ -144,7 +144,7 @@ async def redeem_once(ticket: Ticket, directory: Path, addresses: tuple[str, ...
             write_atomically(directory / "members", "\n".join(members).encode())
             write_atomically(directory / "chain.pem", to_pem(joined.chains.chain))
             return
-    if rejections := [it for it in failures.values() if isinstance(it, TicketRefused)]:
+    if rejections := [error for error in failures.values() if isinstance(error, TicketRefused)]:
         hint = "create a new ticket on any member: peernode invite --client"
         raise NotAllowed(f"the ticket was refused: {rejections[0]}", hint=hint)
     raise NoDaemon(

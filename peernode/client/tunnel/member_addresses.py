@@ -64,7 +64,9 @@ async def refresh_addresses(credential: Credential, stream: TlsStream) -> None:
         if revocations_msgid in rpc.responses:
             revocations = rpc.pop_response(revocations_msgid)
             if not isinstance(revocations, PeernodeError):  # members before version 0.5 lack the method
-                credential.revocations.add(Revoked(it["statement"], it["signature"]) for it in revocations)
+                credential.revocations.add(
+                    Revoked(revocation["statement"], revocation["signature"]) for revocation in revocations
+                )
         for response in map(rpc.pop_response, list(rpc.responses)):
             if isinstance(response, PeernodeError):
                 raise response

@@ -36,7 +36,7 @@ class StoredRevocations:
     @property
     def digest(self) -> bytes:
         """The digest of the saved revocations. A member whose digest differs responds with all its revocations."""
-        return digest_of(it for it in self._known.all if it.signature in self._saved)
+        return digest_of(revoked for revoked in self._known.all if revoked.signature in self._saved)
 
     def add(self, revocations: Iterable[Revoked]) -> None:
         """Save revocations, and break the connections to the members that they exclude.
@@ -48,7 +48,7 @@ class StoredRevocations:
                 if self._known.rejection_reason(member, credential_of(stream)):
                     with suppress(OSError):  # it has been closed already
                         stream.socket.shutdown(socket.SHUT_RDWR)
-        for revoked in (it for it in self._known.all if it.signature not in self._saved):
+        for revoked in (revoked for revoked in self._known.all if revoked.signature not in self._saved):
             with suppress(OSError):  # on a full disk, it holds until the process exits
                 self._directory.mkdir(mode=0o700, exist_ok=True)
                 write_atomically(

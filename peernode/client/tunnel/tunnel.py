@@ -32,7 +32,7 @@ async def serve_until_signal(credential: Credential, path: Path, ready: Callable
     """
     login_params(None)  # report an unusable file at the start
     stop_signals = [
-        it for it in (signal.SIGTERM, signal.SIGHUP) if signal.getsignal(it) is not signal.SIG_IGN
+        signum for signum in (signal.SIGTERM, signal.SIGHUP) if signal.getsignal(signum) is not signal.SIG_IGN
     ]
     with trio.open_signal_receiver(signal.SIGTERM, *stop_signals) as signals, open_listener(path) as listener:
         try:

@@ -39,7 +39,9 @@ READS = FeatureState(lambda api: AuditLog(api.runtime, AUDIT_READS_INTERVAL_S))
 
 
 def is_administrative(method: str, needs: Needs) -> bool:
-    return not METHOD_TABLE[method].is_shared or any(it.level is Level.ADMIN for it in needs or ())
+    return not METHOD_TABLE[method].is_shared or any(
+        permission.level is Level.ADMIN for permission in needs or ()
+    )
 
 
 def audited(

@@ -29,14 +29,16 @@ def check_health(api: Api) -> Iterator[NodeFinding]:
         yield problem("clients", f"{node.config.name} users", DAMAGED_USERS.message, remedy, is_public=True)
     # A dead member may return, unless it has been replaced.
     others = (
-        it
-        for it in node.members.values()
-        if it.state is not MemberState.LEFT and not node.is_replaced(it.node)
+        member
+        for member in node.members.values()
+        if member.state is not MemberState.LEFT and not node.is_replaced(member.node)
     )
-    records = [node.record, *(it.record for it in others)]
-    if not any(it.requires_user for it in records):
+    records = [node.record, *(other.record for other in others)]
+    if not any(record.requires_user for record in records):
         return
-    for record in sorted((it for it in records if not it.requires_user), key=lambda it: it.name):
+    for record in sorted(
+        (record for record in records if not record.requires_user), key=lambda record: record.name
+    ):
         name = record.name
         text = f"{name} lacks --require-user, which other members have: it serves clients that do not log in"
         remedy = f"{'restart' if record.knows_users else 'upgrade and restart'} {name} with --require-user"
@@ -45,7 +47,7 @@ def check_health(api: Api) -> Iterator[NodeFinding]:
 
 def check_secrets(api: Api) -> Iterator[NodeFinding]:
     for secret, bans in api.node.bans.exposed_secrets().items():
-        short_id, names = node_text(secret)[:ID_CHARS_MIN], short_list(sorted({it.name for it in bans}))
+        short_id, names = node_text(secret)[:ID_CHARS_MIN], short_list(sorted({ban.name for ban in bans}))
         text = f"the secret {short_id} is older than the revocation of {names}, whose machine can join again with it"
         remedy = f"run `peernode secret retire {short_id} --key FILE`, and then create a new secret"
         yield problem("members", f"secret {short_id}", text, remedy, is_public=True)

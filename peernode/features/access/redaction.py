@@ -39,7 +39,9 @@ def visible_finding(login: Login | None, finding: NodeFinding) -> NodeFinding:
 def visible_reports(login: Login, response: EventRequestResponse) -> EventRequestResponse:
     """Return the replies to a request for diagnostic reports as `login` may see them."""
     return (
-        response if _may_see_keys(login) else {"replies": [_report(login, it) for it in response["replies"]]}
+        response
+        if _may_see_keys(login)
+        else {"replies": [_report(login, reply) for reply in response["replies"]]}
     )
 
 
@@ -54,16 +56,16 @@ def visible_leaf(login: Login | None, leaf: Leaf) -> Leaf:
 def _member_problems(login: Login, members: list[MemberProblems]) -> list[MemberProblems]:
     if _may_see_keys(login):
         return members
-    return [{**it, "site_problems": _public_problems(it["site_problems"])} for it in members]
+    return [{**member, "site_problems": _public_problems(member["site_problems"])} for member in members]
 
 
 def _public_problems(problems: list[str]) -> list[str]:
-    public = [it for it in problems if it in PUBLIC_PROBLEMS]
+    public = [problem for problem in problems if problem in PUBLIC_PROBLEMS]
     return public + [f"the site has a problem; {DETAILS_HINT}"] * (public != problems)
 
 
 def _leaves(login: Login, page: LeafPage) -> LeafPage:
-    return {**page, "items": [visible_leaf(login, it) for it in page["items"]]}
+    return {**page, "items": [visible_leaf(login, leaf) for leaf in page["items"]]}
 
 
 def _may_see_keys(login: Login | None) -> bool:
@@ -77,12 +79,12 @@ def _report(login: Login, reply: ReplyView) -> ReplyView:
         report = msgspec.json.decode(reply["data"], type=dict[str, Any])
         if figures := report.get("figures"):
             findings = reported_findings(figures["reasons"], report.get("reason_kinds"))
-            figures["reasons"] = [visible_finding(login, it)["text"] for it in findings]
+            figures["reasons"] = [visible_finding(login, finding)["text"] for finding in findings]
         if report.get("log"):
             report["log"] = _log(login, report["log"])
         if examination := report.get("examination"):
             examination["concerns"] = [
-                visible_finding(login, with_kind(it)) for it in examination["concerns"]
+                visible_finding(login, with_kind(concern)) for concern in examination["concerns"]
             ]
     except (*DECODE_ERRORS, KeyError, TypeError, AttributeError):  # any client without a login may reply
         return {"origin": reply["origin"], "error": "the report is malformed"}
@@ -100,13 +102,13 @@ def _log(login: Login, page: LogPage) -> LogPage:
 
 
 def _members(login: Login, members: list[Member]) -> list[Member]:
-    return members if login.rights.allows(READ_STATUS) else [{**it, "tags": {}} for it in members]
+    return members if login.rights.allows(READ_STATUS) else [{**member, "tags": {}} for member in members]
 
 
 def _transaction(login: Login, status: TransactionStatus) -> TransactionStatus:
-    for it in status["keys"]:
-        if not login.rights.allows(Permission(Level.READ, Scope.KEYS, it["keyspace"], it["key"])):
-            it["key"] = HIDDEN.encode()
+    for key in status["keys"]:
+        if not login.rights.allows(Permission(Level.READ, Scope.KEYS, key["keyspace"], key["key"])):
+            key["key"] = HIDDEN.encode()
     return status
 
 
@@ -120,6 +122,6 @@ REDACTIONS: dict[str, Redaction] = {
     "leaf.list": _leaves,
     "node.log": _log,
     "txn.status": _transaction,
-    "txn.list": lambda login, statuses: [_transaction(login, it) for it in statuses],
+    "txn.list": lambda login, statuses: [_transaction(login, status) for status in statuses],
 }
 """For each method, the function that redacts a successful response. `node.health` redacts its response itself."""

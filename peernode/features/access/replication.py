@@ -84,12 +84,14 @@ def caller_uid(sink: NotificationSink) -> int:
 
 def not_confirmed(api: Api, missing: list[Member], change: str, wait_ms: int, risk: str) -> RequestError:
     """Describe a change that some members have not confirmed. `risk` is what they may do until they have it."""
-    names = sorted(api.node.label_of(it.node) for it in missing)
+    names = sorted(api.node.label_of(member.node) for member in missing)
     hint = (
         f"those members may {risk} until it reaches them; repeat the command to wait again, "
         "or remove a lost member with: peernode forget NAME"
     )
-    if stopped := sorted(api.node.label_of(it.node) for it in missing if it.state is MemberState.LEFT):
+    if stopped := sorted(
+        api.node.label_of(member.node) for member in missing if member.state is MemberState.LEFT
+    ):
         hint = f"start the stopped members ({', '.join(stopped)}); {hint}"
     return RequestError(
         "timeout",
@@ -104,11 +106,13 @@ async def confirm_revocations(
     api: Api, revocations: Iterable[Revocation], wait_ms: int, risk: str
 ) -> RequestError | None:
     """Wait until all members hold the revocations. Return `timeout` with the names of those that may not."""
-    ids = tuple(it.signature[:ROW_ID_BYTES] for it in revocations)
+    ids = tuple(revocation.signature[:ROW_ID_BYTES] for revocation in revocations)
     if not (wait_ms and (missing := await Confirmations(api, ids, Change.REVOCATION).wait(wait_ms))):
         return None
     error = not_confirmed(api, missing, "revocation", wait_ms, risk)
-    if old := sorted(api.node.label_of(it.node) for it in missing if not _confirms_revocations(it)):
+    if old := sorted(
+        api.node.label_of(member.node) for member in missing if not _confirms_revocations(member)
+    ):
         advice = f"versions before 0.4 enforce a revocation, but cannot confirm it: upgrade {', '.join(old)}"
         return replace(error, hint=f"{advice}; {error.hint}")
     return error
@@ -131,7 +135,7 @@ class Confirmations:
 
     def __init__(self, api: Api, ids: RowIds, change: Change) -> None:
         self._api, self._ids, self._change = api, ids, change
-        self._entries = [api.store.queries.newest(SYSTEM_KEYSPACE, KEY_PREFIX + it) for it in ids]
+        self._entries = [api.store.queries.newest(SYSTEM_KEYSPACE, KEY_PREFIX + row_id) for row_id in ids]
         self._confirmed: set[NodeId] = set()
 
     async def wait(self, wait_ms: int) -> list[Member]:
@@ -145,15 +149,23 @@ class Confirmations:
                     ask_interval_s = min(2 * ask_interval_s, ASK_INTERVAL_S_MAX)
                 await trio.sleep(poll_s)
                 poll_s = min(1.5 * poll_s, POLL_S_MAX)
-        return [it for it in self._pending() if self._change is Change.REVOCATION or not it.record.witness]
+        return [
+            member
+            for member in self._pending()
+            if self._change is Change.REVOCATION or not member.record.witness
+        ]
 
     def _pending(self) -> list[Member]:
         node, store = self._api.node, self._api.store.queries
-        members = [it for it in node.members.values() if it.node not in self._confirmed and self._awaits(it)]
+        members = [
+            member
+            for member in node.members.values()
+            if member.node not in self._confirmed and self._awaits(member)
+        ]
         for member in members:
             if all(entry is not None and store.has_acked(member.node, entry) for entry in self._entries):
                 self._confirmed.add(member.node)
-        return [it for it in members if it.node not in self._confirmed]
+        return [member for member in members if member.node not in self._confirmed]
 
     def _awaits(self, member: Member) -> bool:
         if self._change is Change.REVOCATION:
@@ -177,7 +189,7 @@ class Confirmations:
     def _ask(self, timeout_s: float) -> None:
         def on_outcome(outcome: Outcome) -> None:
             if isinstance(outcome, CollectedReplies):
-                self._confirmed.update(it.node for it in outcome.replies if it.data == HELD)
+                self._confirmed.update(reply.node for reply in outcome.replies if reply.data == HELD)
 
         data = b"".join(self._ids)
         self._api.dispatch(PublishRequest(on_outcome, CONFIRMATION_TOPIC, data, round(timeout_s * 1000)))
@@ -190,8 +202,10 @@ def answer_confirmation_requests(api: Api) -> None:
         if method == "event":
             data, rows = params["data"], api.node.users.rows
             ids = (data[at : at + ROW_ID_BYTES] for at in range(0, len(data), ROW_ID_BYTES))
-            others = {it for it in ids if it not in rows}
-            is_held = not others or others <= {it[:ROW_ID_BYTES] for it in api.node.stored_revocations()}
+            others = {row_id for row_id in ids if row_id not in rows}
+            is_held = not others or others <= {
+                revocation[:ROW_ID_BYTES] for revocation in api.node.stored_revocations()
+            }
             event.reply(
                 api, event.EventReplyParams(params["request"], HELD if is_held else b""), lambda _: None, sink
             )

@@ -104,13 +104,15 @@ class PasswordResponse(UserChangeResponse):
 
 
 def add(api: Api, params: UserName, respond: Responder[UserChangeResponse], sink: NotificationSink) -> None:
-    _store(api, AccessRow(params.name), params.wait_ms, sink, respond, lambda it: it)
+    _store(api, AccessRow(params.name), params.wait_ms, sink, respond, lambda response: response)
 
 
 def remove(
     api: Api, params: UserName, respond: Responder[UserChangeResponse], sink: NotificationSink
 ) -> None:
-    _store(api, AccessRow(params.name, is_removal=True), params.wait_ms, sink, respond, lambda it: it)
+    _store(
+        api, AccessRow(params.name, is_removal=True), params.wait_ms, sink, respond, lambda response: response
+    )
 
 
 def grant(
@@ -119,7 +121,14 @@ def grant(
     if isinstance(permission := _parse_grant(api, params), RequestError):
         respond(permission)
     else:
-        _store(api, AccessRow(params.name, grant=permission), params.wait_ms, sink, respond, lambda it: it)
+        _store(
+            api,
+            AccessRow(params.name, grant=permission),
+            params.wait_ms,
+            sink,
+            respond,
+            lambda response: response,
+        )
 
 
 def ungrant(api: Api, params: UserGrant, respond: Responder[UngrantResponse], sink: NotificationSink) -> None:
@@ -129,7 +138,9 @@ def ungrant(api: Api, params: UserGrant, respond: Responder[UngrantResponse], si
         return
 
     def view(change: UserChangeResponse) -> UngrantResponse:
-        wider = (it for it in sorted(_grants_of(api, params.name)) if Rights([it]).allows(permission))
+        wider = (
+            grant for grant in sorted(_grants_of(api, params.name)) if Rights([grant]).allows(permission)
+        )
         return {**change, "covered_by": list(map(grant_view, wider))}
 
     _store(
@@ -186,7 +197,7 @@ def list_all(api: Api, params: UserList, respond: Responder[list[UserView]]) -> 
     if (error := api.node.users_error) is not None:
         respond(error)
     elif params.name is None:
-        respond([user_view(api, it) for it in api.node.users.users(params.after, params.limit)])
+        respond([user_view(api, user) for user in api.node.users.users(params.after, params.limit)])
     else:
         user = api.node.users.user(params.name)
         respond(no_such_user(params.name) if user is None else [user_view(api, user)])
@@ -194,9 +205,9 @@ def list_all(api: Api, params: UserList, respond: Responder[list[UserView]]) -> 
 
 def log(api: Api, params: UserLog, respond: Responder[list[UserChangeView]]) -> None:
     """List the changes that this node holds, oldest first by the clocks of their authors."""
-    rows = [(row_id, it) for row_id, it in api.node.users.rows.items() if params.name in (None, it.user)]
-    rows.sort(key=lambda it: it[1].author.at_ms)
-    respond(api.node.users_error or [change_view(api, *it) for it in rows[params.skip :][: params.limit]])
+    rows = [(row_id, row) for row_id, row in api.node.users.rows.items() if params.name in (None, row.user)]
+    rows.sort(key=lambda row: row[1].author.at_ms)
+    respond(api.node.users_error or [change_view(api, *row) for row in rows[params.skip :][: params.limit]])
 
 
 def check_user_name(name: str) -> RequestError | None:
@@ -287,9 +298,9 @@ def _check_password(secret: bytes) -> RequestError | None:
 def _find_credential(api: Api, name: str, text: str) -> UserCredential | RequestError:
     """Resolve the id, or an unambiguous abbreviation, of a credential that a user has or had."""
     matches = {
-        UserCredential(it.kind, it.id)
-        for it in api.node.users.credentials_given_to(name)
-        if len(text) >= ID_CHARS_MIN and credential_text(it).startswith(text)
+        UserCredential(credential.kind, credential.id)
+        for credential in api.node.users.credentials_given_to(name)
+        if len(text) >= ID_CHARS_MIN and credential_text(credential).startswith(text)
     }
     if len(matches) == 1:
         return matches.pop()

@@ -77,21 +77,23 @@ def grant_view(grant: Permission) -> GrantView:
 
 def user_view(api: Api, user: User) -> UserView:
     time_ms, directory = api.node.time_ms(api.now()), api.node.users
-    credentials = sorted(user.credentials.values(), key=lambda it: (it.kind, it.id))
+    credentials = sorted(user.credentials.values(), key=lambda credential: (credential.kind, credential.id))
     rows = directory.effective_additions(user.name).items()
     marked = {
-        it.credential.id if it.credential else it.grant
-        for row_id, it in rows
-        if is_from_revoked(api, row_id, it)
-        and not (it.credential and it.credential.ticket in directory.revoked)
+        row.credential.id if row.credential else row.grant
+        for row_id, row in rows
+        if is_from_revoked(api, row_id, row)
+        and not (row.credential and row.credential.ticket in directory.revoked)
     }
     view: UserView = {
         "name": user.name,
-        "grants": [_marked(grant_view(it), it in marked) for it in sorted(user.rights.grants)],
+        "grants": [
+            _marked(grant_view(permission), permission in marked) for permission in sorted(user.rights.grants)
+        ],
         "credentials": [
-            _marked(_credential_view(it, time_ms), it.id in marked)
-            for it in credentials
-            if it.ticket not in directory.revoked
+            _marked(_credential_view(credential, time_ms), credential.id in marked)
+            for credential in credentials
+            if credential.ticket not in directory.revoked
         ],
     }
     if len(creators := directory.creators_of(user.name)) > 1:

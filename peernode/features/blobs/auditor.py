@@ -109,7 +109,7 @@ class Auditor:
         files, sizes = self._disk.files, dict[int, int]()
         for keyspace in keyspaces:
             with suppress(OSError):
-                sizes[keyspace] = sum(files.size(keyspace, it) or 0 for it in files.hashes(keyspace))
+                sizes[keyspace] = sum(files.size(keyspace, digest) or 0 for digest in files.hashes(keyspace))
         return sizes
 
     def _check(self, blobs: Iterator[Blob], *, should_sync: bool) -> dict[Blob, bool]:

@@ -79,5 +79,5 @@ def _name_of(blob: Blob) -> str:
     if blob.base is None or not blob.is_wanted:
         return ""
     return "-".join(
-        [str(blob.keyspace), *(f"{it.hash.hex()}-{it.size:016x}" for it in (blob.ref, blob.base))]
+        [str(blob.keyspace), *(f"{ref.hash.hex()}-{ref.size:016x}" for ref in (blob.ref, blob.base))]
     )

@@ -163,7 +163,7 @@ class Collector:
         return damaged
 
     async def _sweep(self, space: KeyspaceBlobs, marks: Marks) -> None:
-        unmarked = (it for it in self._disk.files.hashes(space.keyspace) if it not in marks)
+        unmarked = (digest for digest in self._disk.files.hashes(space.keyspace) if digest not in marks)
         while batch := await self._disk.run(lambda: list(islice(unmarked, BLOB_FILES_PER_JOB))):
             if self.is_recovering:
                 raise unavailable(RECOVERING)

@@ -86,7 +86,11 @@ class ChunkDisk:
     def find_missing(self, keyspace: int, chunks: Iterable[Chunk]) -> list[Chunk]:
         """The blocking part of `missing`, which claims nothing."""
         corrupt = self.corrupt.get(keyspace, ())
-        return [it for it in chunks if it.hash in corrupt or self.files.size(keyspace, it.hash) != it.size]
+        return [
+            chunk
+            for chunk in chunks
+            if chunk.hash in corrupt or self.files.size(keyspace, chunk.hash) != chunk.size
+        ]
 
     async def read(self, keyspace: int, chunk_hash: bytes, *, verify: bool = True) -> bytes | None:
         """Return a chunk, or None if it is missing or corrupt. One that was corrupt before is always verified."""
@@ -133,10 +137,10 @@ class ChunkDisk:
 
     async def delete_unclaimed(self, keyspace: int, hashes: Iterable[bytes]) -> None:
         assert self.claimed is not None and self._deleting is None
-        unclaimed = [it for it in hashes if it not in self.claimed]
+        unclaimed = [digest for digest in hashes if digest not in self.claimed]
 
         def delete() -> int:
-            size = sum(self.files.size(keyspace, it) or 0 for it in unclaimed)
+            size = sum(self.files.size(keyspace, digest) or 0 for digest in unclaimed)
             for chunk_hash in unclaimed:
                 self.files.delete(keyspace, chunk_hash)
             return size

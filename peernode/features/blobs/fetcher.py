@@ -259,7 +259,7 @@ class Fetcher:
         if chunks is None:
             blob.has_list = blob.is_complete
             return Counter()
-        for chunk in [it for it in chunks if it.hash in self._disk.corrupt[keyspace]][:CHUNK_WINDOW]:
+        for chunk in [chunk for chunk in chunks if chunk.hash in self._disk.corrupt[keyspace]][:CHUNK_WINDOW]:
             await self._disk.read(keyspace, chunk.hash)  # the error may have passed
         missing = await self._disk.missing(keyspace, chunks)
         if not missing:

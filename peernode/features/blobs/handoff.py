@@ -63,7 +63,9 @@ class Handoff:
 
     async def check_new_voters(self, keyspace: int, new: Collection[NodeId]) -> RequestError | None:
         """Wait briefly until each blob of the replaced voters is held by one of `new`. Return an error otherwise."""
-        replaced = [it.node for it in self._context.owner.node.voters(keyspace) if it.node not in new]
+        replaced = [
+            voter.node for voter in self._context.owner.node.voters(keyspace) if voter.node not in new
+        ]
 
         async def only_on_replaced() -> list[Blob]:
             named = [blob for blob in self._context.catalog[keyspace].blobs.values() if blob.entries]
@@ -82,7 +84,7 @@ class Handoff:
         context, result = self._context, list[Blob]()
         if not context.rules.data_peers():
             return []  # the last member keeps its data directory, as it does for its entries
-        unfinished = {*self._uploads.writes, *(it.blob for it in self._promises.held.values())}
+        unfinished = {*self._uploads.writes, *(blob.blob for blob in self._promises.held.values())}
         for keyspace, space in list(context.catalog.items()):
             pending = context.rules.staged_references(keyspace) | context.rules.prepared_references(keyspace)
             unfinished.update(filter(None, (context.catalog.find(keyspace, ref) for ref in pending)))
@@ -120,7 +122,7 @@ class Handoff:
     async def _serve_find(self, _: NodeId, request: FindBlobs) -> bytes:
         if self._context.is_leaving:
             raise BulkError("it is leaving the cluster")
-        blobs = (self._context.catalog.find(request.keyspace, unpack_reference(it)) for it in request.refs)
+        blobs = (self._context.catalog.find(request.keyspace, unpack_reference(ref)) for ref in request.refs)
         return bytes(blob is not None and blob.is_complete and blob.entries > 0 for blob in blobs)
 
 

@@ -175,7 +175,9 @@ def offer(api: Api, params: BlobChunks, respond: Responder[OfferResponse], sink:
     async def work(upload: Upload) -> OfferResponse:
         parts = split_chunk_list(params.chunks, CHUNKS_AT_ONCE_MAX) or [b""]
         return {
-            "missing": b"".join([pack_chunk_list(await upload.missing(_parse_chunks(it))) for it in parts])
+            "missing": b"".join(
+                [pack_chunk_list(await upload.missing(_parse_chunks(part))) for part in parts]
+            )
         }
 
     _run_on_upload(api, sink, params, work, respond)

@@ -148,4 +148,4 @@ class Promises:
             for promise in released:
                 context.catalog[promise.keyspace].unpin(self.held.pop(promise).blob, trio.current_time())
             if released:
-                await context.disk.run(partial(context.holds.remove, *(it.name for it in released)))
+                await context.disk.run(partial(context.holds.remove, *(promise.name for promise in released)))

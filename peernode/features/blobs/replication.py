@@ -59,9 +59,11 @@ class Replicator:
     def state(self, acks: int) -> Replication:
         assert self._ref is not None
         members, needed = self._context.rules.required_holders(self._keyspace, acks)
-        holders = [it for node, it in self._holders.items() if node in members and not it.error]
+        holders = [holder for node, holder in self._holders.items() if node in members and not holder.error]
         copies = sum(holder.has_promised for holder in holders)
-        done = sum(sorted((min(it.bytes_held, self._ref.size) for it in holders), reverse=True)[:needed])
+        done = sum(
+            sorted((min(holder.bytes_held, self._ref.size) for holder in holders), reverse=True)[:needed]
+        )
         return Replication(copies >= needed, copies, needed, done, needed * self._ref.size - done)
 
     async def wait(self, acks: int, wait_s: float) -> Replication:
@@ -78,7 +80,7 @@ class Replicator:
     def _recruit(self, acks: int) -> bool:
         """Ask further members if necessary, linked ones first. Return whether enough of them can still succeed."""
         members, needed = self._context.rules.required_holders(self._keyspace, acks)
-        active = sum(not it.error for node, it in self._holders.items() if node in members)
+        active = sum(not holder.error for node, holder in self._holders.items() if node in members)
         unasked = [node for node in members if node not in self._holders]
         if active + len(unasked) < needed:
             return False
@@ -96,7 +98,11 @@ class Replicator:
     def _too_few_members(self, acks: int) -> BlobError:
         rules = self._context.rules
         members, needed = rules.required_holders(self._keyspace, acks)
-        failures = [f"{rules.label_of(node)}: {it.error}" for node, it in self._holders.items() if it.error]
+        failures = [
+            f"{rules.label_of(node)}: {holder.error}"
+            for node, holder in self._holders.items()
+            if holder.error
+        ]
         reason = "; ".join(failures[: needed + BLOB_SPARE_HOLDERS]) or f"only {len(members)} can store blobs"
         text = f"the blob must be copied to {needed} of the other members, but too few can take it ({reason})"
         return unavailable(text, "peernode health lists the members that are unreachable or have a full disk")

@@ -102,12 +102,14 @@ class BlobService:
 
     def progress(self, keyspace: int | None = None) -> BlobProgress:
         """Describe the blobs that the entries of one keyspace name, or those of all keyspaces."""
-        spaces = [it for it in self._catalog.values() if keyspace in (None, it.keyspace)]
+        spaces = [blobs for blobs in self._catalog.values() if keyspace in (None, blobs.keyspace)]
         incomplete = [blob for space in spaces for blob in space.wanted if blob.entries]
         done = sum(blob.bytes_held for blob in incomplete)
         size = sum(min(blob.size, BLOB_BYTES_MAX) for blob in incomplete)
         error = next((blob.error for blob in incomplete if blob.error), "")
-        return BlobProgress(sum(it.named_count for it in spaces), len(incomplete), done, size - done, error)
+        return BlobProgress(
+            sum(blobs.named_count for blobs in spaces), len(incomplete), done, size - done, error
+        )
 
     def pin(self, keyspace: int, ref: BlobRef) -> Callable[[], None]:
         """Fetch and keep a blob until the returned function is called."""

@@ -90,7 +90,9 @@ class Uploads:
         if (blob := self.context.catalog.find(keyspace, ref)) is None or not blob.is_complete:
             return NOT_HELD
         _, needed = self.context.rules.required_holders(keyspace, acks)
-        if needed and not any(it.blob is blob and it.replicator.state(acks).is_done for it in self.open):
+        if needed and not any(
+            upload.blob is blob and upload.replicator.state(acks).is_done for upload in self.open
+        ):
             return NOT_REPLICATED
         space, is_released = self.context.catalog[keyspace], False
         space.pin(ref, trio.current_time())
@@ -171,7 +173,7 @@ class Upload:
         if len(chunks) > BLOB_CHUNKS_MAX:
             raise BlobError(TOO_LARGE)
         missing: Collection[Chunk] = await self._keep_stored(
-            [it for it in chunks if it.hash not in self._lease.hashes]
+            [chunk for chunk in chunks if chunk.hash not in self._lease.hashes]
         )
         if missing := missing or await self._disk.missing(self.keyspace, chunks):
             raise unavailable(f"this node lacks {len(missing)} of the blob's chunks", "upload the blob again")
@@ -207,7 +209,7 @@ class Upload:
         now_s = trio.current_time()
         self._lease.expires_s = now_s + self._resume_s
         leases = self._space.leases
-        resumable = sum(len(it.hashes) for it in leases.values() if it.expires_s < inf)
+        resumable = sum(len(lease.hashes) for lease in leases.values() if lease.expires_s < inf)
         if not self._lease.hashes:
             del leases[self._id]
         elif len(leases) > BLOB_UPLOADS_MAX or resumable > BLOB_RESUMABLE_CHUNKS_MAX:
@@ -220,8 +222,8 @@ class Upload:
         """Keep the chunks that have a file, and return the others. Those take no memory, however many are named."""
         self._check_unsealed()
         absent = set(await self._disk.missing(self.keyspace, chunks))
-        self._keep(stored := [it for it in chunks if it not in absent])
-        await self._disk.claim(it.hash for it in stored)  # a collection may have begun meanwhile
+        self._keep(stored := [chunk for chunk in chunks if chunk not in absent])
+        await self._disk.claim(chunk.hash for chunk in stored)  # a collection may have begun meanwhile
         return absent
 
     def _keep(self, chunks: Sequence[Chunk]) -> None:

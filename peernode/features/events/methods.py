@@ -241,7 +241,7 @@ def create_reader(api: Api, params: EventSubscribe) -> EventCursor:
     # Reserved topics require their literal prefix in the pattern, so that `*` does not match them.
     includes_node_events = glob.prefix.startswith(RESERVED_TOPIC_PREFIX.encode())
     reserved = (INTERNAL_TOPIC_PREFIX.encode(), *BRIDGE_TOPICS)
-    hidden = tuple(it for it in reserved if not glob.prefix.startswith(it))
+    hidden = tuple(prefix for prefix in reserved if not glob.prefix.startswith(prefix))
 
     def matches(event: BufferedEvent) -> bool:
         topic = event.body.topic.encode()

@@ -162,7 +162,7 @@ class StagedRequest:
             has_succeeded = all(
                 result.verdict is Verdict.OK or result.is_skipped for result in outcome.results
             )
-            if has_succeeded and self._remaining and any(not it.is_skipped for it in outcome.results):
+            if has_succeeded and self._remaining and any(not result.is_skipped for result in outcome.results):
                 self._drop_untagged()
             if has_succeeded and self._remaining and not self._is_abandoned:
                 self._run_batch()
@@ -186,7 +186,9 @@ class StagedRequest:
         A member of version 0.5 would not notice the mismatch itself.
         """
         if tags := self._params.tags:
-            untagged = (it.node for it in self._list_candidates() if not it.may_have(tags))
+            untagged = (
+                candidate.node for candidate in self._list_candidates() if not candidate.may_have(tags)
+            )
             self._report_new(MemberResults(tuple(map(not_selected, untagged))))
 
     def _run_batch(self) -> None:

@@ -176,8 +176,8 @@ class LeafAcceptor:
             now_s, links = trio.current_time(), self._due_s
             for link in [link for link, due_s in links.items() if due_s <= now_s]:
                 links[link] = min(link.keep_alive(now_s, SWEEP_S), link.received_s + link.silence_s)
-            if (excess := sum(it.buffered_bytes for it in links) - LEAF_BUFFERS_BYTES_MAX) > 0:
-                for link in sorted(links, key=lambda it: it.buffered_bytes, reverse=True):
+            if (excess := sum(link.buffered_bytes for link in links) - LEAF_BUFFERS_BYTES_MAX) > 0:
+                for link in sorted(links, key=lambda link: link.buffered_bytes, reverse=True):
                     if excess > 0:
                         excess -= link.buffered_bytes
                         link.close(UNAVAILABLE, "the member has no memory left for large payloads")

@@ -88,8 +88,8 @@ class LeafTransfers:
         known = lease.hashes.union(chunk.hash for chunk in old)
         lease.hashes = {ref.hash, *(chunk.hash for chunk in new if chunk.hash in known)}
         self._context.catalog[keyspace].schedule_collection(trio.current_time() + BLOB_COLLECT_DELAY_S)
-        lost = set(await self._disk.missing(keyspace, [it for it in new if it.hash in known]))
-        needed = [it for it in dict.fromkeys(new) if it.hash not in known or it in lost]
+        lost = set(await self._disk.missing(keyspace, [chunk for chunk in new if chunk.hash in known]))
+        needed = [chunk for chunk in dict.fromkeys(new) if chunk.hash not in known or chunk in lost]
         bytes_left = sum(chunk.size for chunk in needed)
         if listed is not None:
             await self._charge(fetch.link, len(listed), len(needed) + 1, bytes_left + len(listed))

@@ -185,8 +185,8 @@ class LeafDialer:
         for remembered in (self._refusals, self._failures):
             if len(remembered) > ADDRESSES_REMEMBERED_MAX:
                 del remembered[next(iter(remembered))]
-        why = "; ".join(f"{it}: {failure.detail}" for it, failure in self._failures.items())
-        if any(it.reason is LeafCloseReason.REVOKED for it in self._failures.values()):
+        why = "; ".join(f"{dialed}: {failure.detail}" for dialed, failure in self._failures.items())
+        if any(failure.reason is LeafCloseReason.REVOKED for failure in self._failures.values()):
             error = RequestError("not_allowed", f"this leaf was revoked ({why})", ENROLL_HINT)
         else:
             error = RequestError(

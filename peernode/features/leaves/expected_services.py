@@ -31,7 +31,9 @@ def note_missing_services(api: Api, sites: Sequence[Site], reports: Sequence[tup
     directories = {report["keyspace"] for kind, report in reports if kind == "files"}
     expected, leaf_ids = EXPECTED_BRIDGES.get(api), {site.leaf.client for site in sites}
     directories |= {
-        it.keyspace for it in expected.stopped() if it.kind == "files" and expected.has_ever_started(it)
+        identity.keyspace
+        for identity in expected.stopped()
+        if identity.kind == "files" and expected.has_ever_started(identity)
     }
     by_user = defaultdict[str, list[Site]](list)
     for site in sites:
@@ -39,7 +41,11 @@ def note_missing_services(api: Api, sites: Sequence[Site], reports: Sequence[tup
             by_user[site.leaf.user].append(site)
     for name, group in by_user.items():
         summaries = [site.summary for site in group if site.summary]
-        if summaries and not any(it.is_cut for it in summaries) and (user := api.node.users.user(name)):
+        if (
+            summaries
+            and not any(summary.is_cut for summary in summaries)
+            and (user := api.node.users.user(name))
+        ):
             missing = sorted(set(_missing(user.rights.grants, summaries, directories)))
             if not missing or _has_other_logins(api, name, leaf_ids):
                 continue
@@ -50,24 +56,29 @@ def note_missing_services(api: Api, sites: Sequence[Site], reports: Sequence[tup
 def _has_other_logins(api: Api, user: str, leaf_ids: Collection[bytes]) -> bool:
     """Return whether a user has a password or a remote client, for which its grants may be meant."""
     credentials = (row.credential for row in api.node.users.effective_additions(user).values())
-    return any(it and it.kind is not CredentialKind.TICKET and it.id not in leaf_ids for it in credentials)
+    return any(
+        credential and credential.kind is not CredentialKind.TICKET and credential.id not in leaf_ids
+        for credential in credentials
+    )
 
 
 def _missing(
     grants: Collection[Permission], summaries: Sequence[Summary], directories: set[str]
 ) -> Iterator[str]:
     unsynced = directories - {
-        it.keyspace for leaf in summaries for it in leaf.bridges if it.command == "files"
+        bridge.keyspace for leaf in summaries for bridge in leaf.bridges if bridge.command == "files"
     }
     # A leaf of version 0.5 does not list its responders, and so may answer any topic.
-    answered = [it for leaf in summaries for it in ([""] if leaf.responders is None else leaf.responders)]
+    answered = [
+        topic for leaf in summaries for topic in ([""] if leaf.responders is None else leaf.responders)
+    ]
     for grant in grants:
         if grant.scope is Scope.KEYS and grant.keyspace in unsynced:
             yield f"`files` for the keyspace {grant.keyspace}"
         elif (grant.scope, grant.level) == (Scope.TOPICS, Level.READ):
             topic = grant.prefix.decode(errors="ignore")
             if not any(
-                it.startswith(topic) or topic.startswith(it) for it in answered
+                prefix.startswith(topic) or topic.startswith(prefix) for prefix in answered
             ) and not topic.startswith(LOCAL_TOPICS):
                 yield f"responder for the topic {topic or '*'}"
 

@@ -92,13 +92,17 @@ def list_page(api: Api, params: LeafList, respond: Responder[LeafPage]) -> None:
     sites, now = SITES.get(api), api.now()
     rows = sites.unsent_rows
     if params.after not in rows or now.mono_s > sites.listed_s + PAGES_KEPT_S:
-        rows = {_position(it): it for it in leaf_views(api, api.node.known_leaves(now))}
+        rows = {_position(leaf): leaf for leaf in leaf_views(api, api.node.known_leaves(now))}
         sites.listed_s = now.mono_s
-    positions = sorted(it for it, row in rows.items() if it > params.after and (row["id"] or params.expected))
+    positions = sorted(
+        position
+        for position, row in rows.items()
+        if position > params.after and (row["id"] or params.expected)
+    )
     page = positions[: min(params.limit, LEAF_PAGE_MAX)]
     has_more = len(page) < len(positions)
     sites.unsent_rows = rows if has_more else {}
-    respond({"items": [rows[it] for it in page], "next": page[-1] if has_more else None})
+    respond({"items": [rows[position] for position in page], "next": page[-1] if has_more else None})
 
 
 def leaf_views(api: Api, leaves: Iterable[KnownLeaf]) -> list[Leaf]:
@@ -112,17 +116,17 @@ def leaf_views(api: Api, leaves: Iterable[KnownLeaf]) -> list[Leaf]:
     sites = _sites(api, leaves, _totals_on_members(reports))
     note_missing_services(api, sites, reports)
     missing = assign_copies(api, sites, expected_copies(api, reports))
-    views = [*(it.view for it in sites), *map(_blank_view, missing)]
+    views = [*(site.view for site in sites), *map(_blank_view, missing)]
     troubles = {
-        _position(it.view): list(site_troubles(api, it, state.subdirectories.differing))
-        for it in sites
-        if not it.view["replaced"]
+        _position(site.view): list(site_troubles(api, site, state.subdirectories.differing))
+        for site in sites
+        if not site.view["replaced"]
     }
     troubles |= {
-        _position(it): [Trouble(NEVER_CONNECTED), *missing[it["user"]]] for it in views[len(sites) :]
+        _position(view): [Trouble(NEVER_CONNECTED), *missing[view["user"]]] for view in views[len(sites) :]
     }
-    away_ms = {_position(it): it["away_ms"] for it in views}
-    absent = {_position(it.view) for it in sites if not it.leaf.is_connected}
+    away_ms = {_position(view): view["away_ms"] for view in views}
+    absent = {_position(site.view) for site in sites if not site.leaf.is_connected}
     verdicts = state.clock.observe(troubles, away_ms, api.now().mono_s, absent)
     for view in views:
         if verdict := verdicts.get(_position(view)):
@@ -140,7 +144,7 @@ def replaced_leaves(api: Api, leaves: Iterable[KnownLeaf]) -> set[NodeId]:
 
     For each user that occurs in `leaves`, the argument must include all of that user's leaves.
     """
-    return {it.leaf.client for it in _sites(api, leaves, {}) if it.view["replaced"]}
+    return {site.leaf.client for site in _sites(api, leaves, {}) if site.view["replaced"]}
 
 
 def _position(view: Leaf) -> str:
@@ -173,7 +177,7 @@ def _sites(api: Api, leaves: Iterable[KnownLeaf], totals: dict[str, set[str]]) -
                 "tags": summary.tags,
                 "healthy": summary.is_healthy,
                 "problems": summary.problems,
-                "bridges": [_bridge_view(it, totals) for it in summary.bridges],
+                "bridges": [_bridge_view(bridge, totals) for bridge in summary.bridges],
                 "truncated": summary.is_cut,
             }
         sites.append(Site(leaf, summary, view))
@@ -231,8 +235,8 @@ def _totals_on_members(reports: Sequence[tuple[str, Report]]) -> dict[str, set[s
     A command that is still synchronizing contributes "" in place of its checksum.
     """
     totals = defaultdict[str, set[str]](set)
-    for report in (it for _, it in reports if "subdirectory" not in it):
-        is_settled = not any(report.get(it) for it in (*OUT_OF_SYNC_FIELDS, "transfer"))
+    for report in (report for _, report in reports if "subdirectory" not in report):
+        is_settled = not any(report.get(field) for field in (*OUT_OF_SYNC_FIELDS, "transfer"))
         totals[report["keyspace"]].add(total_of(report) if is_settled else "")
     return totals
 

@@ -57,17 +57,20 @@ class NewsSender(ChannelHandler):
     def _send_changes(self) -> None:
         if self._readers and (news := self._current()) != self._sent:
             self._told.note_told()
-            added = [it for it in news.revocations if it not in self._sent.revocations]
+            added = [revoked for revoked in news.revocations if revoked not in self._sent.revocations]
             self._sent, payload = news, msgspec.msgpack.encode(MemberNews(news.addresses, added))
             for link in self._readers.values():
                 link.send(self._channel, payload)
 
     def _current(self) -> MemberNews:
         node = self._node
-        records = [node.record, *(it.record for it in node.members.values() if node.may_serve(it))]
-        serving = [it for it in records if not it.witness and it.protocol_max >= LEAVES_SINCE]
-        dialable = [it for it in serving if not it.is_behind_nat] or serving
-        addresses = sorted({address for it in dialable for address in (it.address, *it.aliases)})
+        records = [
+            node.record,
+            *(member.record for member in node.members.values() if node.may_serve(member)),
+        ]
+        serving = [record for record in records if not record.witness and record.protocol_max >= LEAVES_SINCE]
+        dialable = [record for record in serving if not record.is_behind_nat] or serving
+        addresses = sorted({address for record in dialable for address in (record.address, *record.aliases)})
         return MemberNews(addresses[:REMOTE_CLIENT_MEMBERS_MAX], node.revocations)
 
 

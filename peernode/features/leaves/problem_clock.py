@@ -100,13 +100,17 @@ class SiteHistory(msgspec.Struct, array_like=True):
 
     def _advance(self, troubles: Sequence[Trouble], step_s: float, away_s: float) -> Verdict:
         earlier = {progress: age_s + step_s for progress, age_s in self.delays_s.items()}
-        self.delays_s = {it.progress: earlier.get(it.progress, 0.0) for it in troubles if it.progress}
+        self.delays_s = {
+            trouble.progress: earlier.get(trouble.progress, 0.0) for trouble in troubles if trouble.progress
+        }
         delay_s = max(self.delays_s.values(), default=0.0)
         listed = [
-            it.text for it in troubles if not it.progress or self.delays_s[it.progress] >= it.unlisted_s
+            trouble.text
+            for trouble in troubles
+            if not trouble.progress or self.delays_s[trouble.progress] >= trouble.unlisted_s
         ]
         episode = self.episode
-        if delay_s >= STALLED_S or not all(it.progress for it in troubles):
+        if delay_s >= STALLED_S or not all(trouble.progress for trouble in troubles):
             if episode is None:
                 episode = self.episode = Episode(max([min(away_s, step_s), *earlier.values()]))
             else:
@@ -163,8 +167,12 @@ class ProblemClock:
         Transient states, such as busy, cause no periodic writes by themselves.
         """
         episodes, (shortest_s, longest_s) = self._episodes(), SAVE_RANGE_S
-        intervals_s = (min(max(SAVE_SHARE * it.lasted_s, shortest_s), longest_s) for it in episodes.values())
-        troubled = {site: it for site, it in self._sites.items() if it.episode or it.delays_s}
+        intervals_s = (
+            min(max(SAVE_SHARE * episode.lasted_s, shortest_s), longest_s) for episode in episodes.values()
+        )
+        troubled = {
+            site: history for site, history in self._sites.items() if history.episode or history.delays_s
+        }
         is_due = self._observed_s >= self._saved_s + min(intervals_s, default=inf)
         if not (is_due or episodes.keys() != self._saved_sites or (is_final and troubled)):
             return None
@@ -172,4 +180,4 @@ class ProblemClock:
         return msgspec.json.encode(troubled)
 
     def _episodes(self) -> dict[str, Episode]:
-        return {site: it.episode for site, it in self._sites.items() if it.episode}
+        return {site: history.episode for site, history in self._sites.items() if history.episode}

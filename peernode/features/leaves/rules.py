@@ -95,7 +95,7 @@ class LeafRules:
             return NO_MEMBERS
         if method.startswith("kv.") and getattr(params, "acks", None):
             return NO_ACKS
-        shared = [it for it in needs or () if not _is_local(it)]
+        shared = [permission for permission in needs or () if not _is_local(permission)]
         if shared and getattr(params, "lives", None):
             return NO_EPHEMERAL_KEYS
         refusal = self.check(method, shared)
@@ -117,7 +117,7 @@ class LeafRules:
 
     def holds_part_of(self, keyspace: str) -> bool:
         is_local = keyspace == DEFAULT_KEYSPACE or is_local_keyspace(keyspace)
-        return is_local or any(it.keyspace == keyspace for it in self._uplink.ranges)
+        return is_local or any(leaf_range.keyspace == keyspace for leaf_range in self._uplink.ranges)
 
     def _check_values(self, params: KvPut | KvMput, need: Permission) -> RequestError | None:
         def may_write(key: bytes) -> bool:
@@ -133,13 +133,17 @@ class LeafRules:
             return replace(NO_KEYSPACE_CHANGES, details=(("leaf_of", self._uplink.user),))
         if not self._uplink.user:
             return NOT_OPENED
-        ranges = [it for it in self._uplink.ranges if it.keyspace == need.keyspace]
-        covering = [it for it in ranges if need.prefix.startswith(it.prefix)]
-        if any(it.level >= need.level for it in covering):
-            return None if any(it.is_filled for it in covering) else _filling_error(covering[0])
-        inside = [it for it in ranges if it.prefix.startswith(need.prefix)]
+        ranges = [leaf_range for leaf_range in self._uplink.ranges if leaf_range.keyspace == need.keyspace]
+        covering = [leaf_range for leaf_range in ranges if need.prefix.startswith(leaf_range.prefix)]
+        if any(leaf_range.level >= need.level for leaf_range in covering):
+            return (
+                None if any(leaf_range.is_filled for leaf_range in covering) else _filling_error(covering[0])
+            )
+        inside = [leaf_range for leaf_range in ranges if leaf_range.prefix.startswith(need.prefix)]
         if is_listing and (inside or (need.keyspace == DEFAULT_KEYSPACE and not need.prefix)):
-            return next((_filling_error(it) for it in inside if not it.is_filled), None)
+            return next(
+                (_filling_error(leaf_range) for leaf_range in inside if not leaf_range.is_filled), None
+            )
         return self._missing_grant_error(need, is_listing=is_listing)
 
     def _missing_grant_error(self, need: Permission, *, is_listing: bool) -> RequestError:
@@ -147,7 +151,7 @@ class LeafRules:
         user = self._uplink.user
         unreplicated = self._uplink.status().unreplicated
         scope = replace(need, prefix=b"").arguments().partition(" ")[2]
-        if any(f"{it} ".partition(" ")[2].startswith(f"{scope} ") for it in unreplicated):
+        if any(f"{grant} ".partition(" ")[2].startswith(f"{scope} ") for grant in unreplicated):
             text = (
                 f"a leaf holds only existing keyspaces without shards or voters, and so not {need.keyspace!r}"
             )
@@ -157,7 +161,7 @@ class LeafRules:
         text = f"this node is a leaf of the user {user}, and lacks the grant: {grant.arguments()}"
         if unreplicated:
             text += f"; these grants have no effect on a leaf: {', '.join(unreplicated)}"
-        held = [it for it in self._uplink.ranges if it.keyspace == need.keyspace]
+        held = [leaf_range for leaf_range in self._uplink.ranges if leaf_range.keyspace == need.keyspace]
         return RequestError("not_allowed", text, _grant_hint(grant, user, held), details=(("leaf_of", user),))
 
 
@@ -186,7 +190,7 @@ def _grant_hint(grant: Permission, user: str, held: list[LeafRange]) -> str:
     name = f"{grant.keyspace}/{grant.prefix.decode(errors='replace')}"
     if re.search(rf"(?<![\w.-]){re.escape(user)}(?![\w-])", name) and (grant.prefix or not held):
         return grant_command(grant, user)
-    if any(grant.prefix.startswith(it.prefix) for it in held):
+    if any(grant.prefix.startswith(leaf_range.prefix) for leaf_range in held):
         return "this site may only read these keys, which other sites may share; change them on a member"
     if held and not grant.prefix:
         return (

@@ -116,7 +116,7 @@ class SenderReports:
         for link in SWITCHBOARD.get(self._api).links.values():
             if is_new or link.id != self._sent[0] or now_s >= self._sent[1] + 2 * link.ping_s - PING_LEAD_S:
                 self._sent, latest = (link.id, now_s), islice(reversed(self._own.items()), LEAF_REPORTS_MAX)
-                rows = [(name, it.version, int(now_s - it.looked_s)) for name, it in latest]
+                rows = [(name, report.version, int(now_s - report.looked_s)) for name, report in latest]
                 link.send(self.channel, msgspec.msgpack.encode(ReportPayload(rows)))
 
     def note_leaf(self, leaf: NodeId, payload: ReportPayload) -> None:
@@ -124,7 +124,7 @@ class SenderReports:
         api, user = self._api, self._api.node.users.owner_of(leaf)
         if leaf not in self._of_leaves and not len(self._of_leaves) % LEAF_REPORTS_MAX:
             self._of_leaves = {
-                it: kept for it, kept in self._of_leaves.items() if api.node.users.owner_of(it)
+                node: kept for node, kept in self._of_leaves.items() if api.node.users.owner_of(node)
             }
         for keyspace, version, age_s in payload.rows:
             if user is not None and user.rights.allows(key_need(api, Level.WRITE, keyspace)):
@@ -138,7 +138,7 @@ class SenderReports:
         for leaf, reports in self._of_leaves.items():
             if (user := node.users.owner_of(leaf)) is not None:
                 views += self._views_of(user.name, reports, is_leaf=True)
-        return sorted(views, key=lambda it: it["age_ms"])[:LISTED_MAX]
+        return sorted(views, key=lambda sender: sender["age_ms"])[:LISTED_MAX]
 
     def _views_of(
         self, sender: str, reports: dict[str, SenderReport], *, is_leaf: bool
@@ -221,8 +221,8 @@ def list_senders(api: Api, params: BridgeSenders, respond: Responder[SenderList]
                         and not member.record.is_metered
                     ):
                         nursery.start_soon(ask, member.node)
-        oldest_first = sorted([*views, *SENDER_REPORTS.get(api).views()], key=lambda it: -it["age_ms"])
-        respond({"items": [*{it["keyspace"]: it for it in oldest_first}.values()][-LISTED_MAX:]})
+        oldest_first = sorted([*views, *SENDER_REPORTS.get(api).views()], key=lambda view: -view["age_ms"])
+        respond({"items": [*{view["keyspace"]: view for view in oldest_first}.values()][-LISTED_MAX:]})
         api.runtime.flush_clients()
 
     api.runtime.start_task(gather)

@@ -63,10 +63,12 @@ def site_troubles(api: Api, site: Site, differing: Collection[tuple[str, str, st
         yield Trouble(AWAY)
     if view["cloned"]:
         yield Trouble(CLONED)
-    yield from (Trouble(it) for it in view["problems"] if not is_member_trouble(it))
+    yield from (Trouble(problem) for problem in view["problems"] if not is_member_trouble(problem))
     for bridge in site.bridges:
         label = f"{bridge.command} {bridge.place}"
-        if bridge.state in ("stopped", "stuck") and not any(f"`{label}`" in it for it in view["problems"]):
+        if bridge.state in ("stopped", "stuck") and not any(
+            f"`{label}`" in problem for problem in view["problems"]
+        ):
             yield Trouble(f"{label}: {bridge.state}")
     for topic in site.summary.topics if site.summary else ():
         if not may_receive(api, site.leaf.client, topic):
@@ -102,10 +104,10 @@ def mark_replaced(api: Api, sites: Sequence[Site]) -> None:
     for site in sites:
         by_user[site.leaf.user].append(site)
     for user, group in by_user.items():
-        absent = [it for it in group if not it.leaf.is_connected]
+        absent = [site for site in group if not site.leaf.is_connected]
         if absent and len(group) > 1:
             rows = api.node.users.effective_additions(user).values()
-            enrolled_ms = {it.credential.id: it.author.at_ms for it in rows if it.credential}
+            enrolled_ms = {row.credential.id: row.author.at_ms for row in rows if row.credential}
             successors = defaultdict[tuple[str, str], list[Site]](list)
             for site in group:
                 for mark in _marks(site):
@@ -122,7 +124,7 @@ def _marks(site: Site) -> list[tuple[str, str]]:
     A leaf that has sent no status report has its user's name.
     """
     name = site.summary.name if site.summary else site.leaf.user
-    return [("name", name), *(("sends", it.keyspace) for it in _senders(site))]
+    return [("name", name), *(("sends", summary.keyspace) for summary in _senders(site))]
 
 
 def _replaces(new: Site, old: Site, enrolled_ms: Mapping[bytes, int]) -> bool:
@@ -136,14 +138,16 @@ def _replaces(new: Site, old: Site, enrolled_ms: Mapping[bytes, int]) -> bool:
     `sql keep --send-only` counts only in the state "idle". The rule about names is not applied if the member of `old`
     has stopped without recording the last contact, because that time is then unreliable.
     """
-    old_sent, old_ms = {it.keyspace for it in _senders(old)}, old.leaf.last_contact_ms
+    old_sent, old_ms = {summary.keyspace for summary in _senders(old)}, old.leaf.last_contact_ms
     if not (new.leaf.is_connected or new.leaf.last_contact_ms > old_ms):
         return False
     new_ms = enrolled_ms.get(new.leaf.client, 0)
     running = ("idle", "busy", "stuck") if new_ms >= enrolled_ms.get(old.leaf.client, 0) else ("idle",)
-    if old_sent and old_sent <= {it.keyspace for it in _senders(new) if it.state in running}:
+    if old_sent and old_sent <= {summary.keyspace for summary in _senders(new) if summary.state in running}:
         return True
-    is_alike = _marks(new)[0] == _marks(old)[0] and {it.keyspace for it in _senders(new)} <= old_sent
+    is_alike = (
+        _marks(new)[0] == _marks(old)[0] and {summary.keyspace for summary in _senders(new)} <= old_sent
+    )
     return is_alike and new_ms > old_ms and not old.leaf.is_orphaned
 
 
@@ -152,8 +156,10 @@ def _senders(site: Site) -> list[BridgeSummary]:
 
     The report usually gives no role for a running `sql keep`. A receiver is then recognized by having a checksum.
     """
-    keepers = (it for it in site.bridges if it.command == COMMANDS["keep"])
-    return [it for it in keepers if (it.role != RECEIVES if it.role else not it.total)]
+    keepers = (bridge for bridge in site.bridges if bridge.command == COMMANDS["keep"])
+    return [
+        summary for summary in keepers if (summary.role != RECEIVES if summary.role else not summary.total)
+    ]
 
 
 def expected_copies(api: Api, reports: Sequence[tuple[str, Report]]) -> list[ExpectedCopy]:
@@ -162,21 +168,28 @@ def expected_copies(api: Api, reports: Sequence[tuple[str, Report]]) -> list[Exp
     That includes the copies of a command that has stopped on this node.
     """
     keepers = [report for kind, report in reports if kind == "keep"]
-    receivers = [it for it in keepers if it["role"] == RECEIVES]
+    receivers = [keeper for keeper in keepers if keeper["role"] == RECEIVES]
     receivers += (
-        {"keyspace": it.keyspace, "collects": it.keyspace.endswith("*"), "node": api.node.config.name}
-        for it in EXPECTED_BRIDGES.get(api).stopped()
-        if (it.kind, it.role) == ("keep", RECEIVES)
+        {
+            "keyspace": identity.keyspace,
+            "collects": identity.keyspace.endswith("*"),
+            "node": api.node.config.name,
+        }
+        for identity in EXPECTED_BRIDGES.get(api).stopped()
+        if (identity.kind, identity.role) == ("keep", RECEIVES)
     )
     if not receivers:
         return []
-    sent = {it["keyspace"] for it in keepers if it["role"] in WRITER_ROLES}
-    names = {it.name for it in api.node.keyspaces()} - sent
+    sent = {keeper["keyspace"] for keeper in keepers if keeper["role"] in WRITER_ROLES}
+    names = {keyspace.name for keyspace in api.node.keyspaces()} - sent
     copies = list[ExpectedCopy]()
     for report in receivers:
         pattern, collects = report["keyspace"], report.get("collects")
-        kept = sorted(it for it in names if keeps(report, it)) if collects else names & {pattern}
-        copies += (ExpectedCopy(it, it[len(pattern) - 1 :] if collects else it, report) for it in kept)
+        kept = sorted(name for name in names if keeps(report, name)) if collects else names & {pattern}
+        copies += (
+            ExpectedCopy(keyspace, keyspace[len(pattern) - 1 :] if collects else keyspace, report)
+            for keyspace in kept
+        )
     return copies
 
 
@@ -188,13 +201,15 @@ def assign_copies(
     Returns the problems for which there is no such site, by the name that the site would have.
     """
     users, senders, by_user = api.node.users, dict[str, Site](), dict[str, Site]()
-    for site in sorted((it for it in sites if not it.view["replaced"]), key=lambda it: it.leaf.is_connected):
+    for site in sorted(
+        (site for site in sites if not site.view["replaced"]), key=lambda site: site.leaf.is_connected
+    ):
         by_user[site.leaf.user] = site
-        for keyspace in (it.keyspace for it in _senders(site)):
+        for keyspace in (summary.keyspace for summary in _senders(site)):
             user = users.owner_of(site.leaf.client)
             if user and user.rights.allows(Permission(Level.WRITE, Scope.KEYS, keyspace)):
                 senders[keyspace] = site
-    writers = _writers(api) if any(it.keyspace not in senders for it in copies) else {}
+    writers = _writers(api) if any(copy.keyspace not in senders for copy in copies) else {}
     unassigned = defaultdict[str, list[Trouble]](list)
     for keyspace, name, report in copies:
         troubles, owner = [], senders.get(keyspace)
@@ -214,7 +229,11 @@ def _writers(api: Api) -> dict[str, list[str]]:
     """Return the names of the users who have a grant to write a whole keyspace, by keyspace."""
     writers = defaultdict[str, list[str]](list)
     for user in api.node.users.users():
-        grants = (it for it in user.rights.grants if it.scope is Scope.KEYS and it.level >= Level.WRITE)
-        for keyspace in {it.keyspace for it in grants if not it.prefix}:
+        grants = (
+            permission
+            for permission in user.rights.grants
+            if permission.scope is Scope.KEYS and permission.level >= Level.WRITE
+        )
+        for keyspace in {permission.keyspace for permission in grants if not permission.prefix}:
             writers[keyspace].append(user.name)
     return writers

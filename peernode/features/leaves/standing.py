@@ -54,6 +54,8 @@ class StandingReporter:
         ahead, unreached = node.claims.members_ahead(survey), node.claims.unreached_members(survey)
         if ahead:
             problem = f"has not received all writes of {short_list(sorted(map(node.label_of, ahead)))}"
-        elif silent := [it for it in unreached if node.members[it].state is not MemberState.LEFT]:
+        elif silent := [
+            node_id for node_id in unreached if node.members[node_id].state is not MemberState.LEFT
+        ]:
             problem = f"gets no answer from {short_list(sorted(map(node.label_of, silent)))}"
         return Standing(problem, bool(ahead), unreachable_names(self._api, survey))

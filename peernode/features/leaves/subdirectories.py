@@ -66,7 +66,7 @@ class SubdirectoryComparison:
 
     async def compare(self, leaves: Iterable[Leaf]) -> None:
         copies, wholes = defaultdict[str, set[Copy]](set), defaultdict[str, list[Report]](list)
-        for bridge in (it for leaf in leaves if not leaf["replaced"] for it in leaf["bridges"]):
+        for bridge in (bridge for leaf in leaves if not leaf["replaced"] for bridge in leaf["bridges"]):
             if bridge.get("subtotal") and bridge["state"] == "idle":
                 copies[bridge["keyspace"]].add(
                     (bridge["keyspace"], bridge["subdirectory"], bridge["subtotal"])
@@ -74,12 +74,14 @@ class SubdirectoryComparison:
         for kind, report in bridge_reports(self._api) if copies else ():
             if kind == "files" and "subdirectory" not in report and report["keyspace"] in copies:
                 wholes[report["keyspace"]].append(report)
-        self._comparisons = {it: await self._renewed(it, copies[it], wholes[it]) for it in wholes}
-        results = (it for comparison in self._comparisons.values() for it in comparison.results.items())
+        self._comparisons = {name: await self._renewed(name, copies[name], wholes[name]) for name in wholes}
+        results = (
+            result for comparison in self._comparisons.values() for result in comparison.results.items()
+        )
         self.differing = {copy for copy, is_equal in results if is_equal is False}
 
     async def _renewed(self, keyspace: str, copies: set[Copy], wholes: list[Report]) -> Comparison:
-        api, totals, now_s = self._api, {it["total"] for it in wholes}, self._api.now().mono_s
+        api, totals, now_s = self._api, {whole["total"] for whole in wholes}, self._api.now().mono_s
         last = self._comparisons.get(keyspace, Comparison(set(), {}, -inf))
         is_valid = last.totals == totals and copies <= last.results.keys()
         if is_valid and (None not in last.results.values() or now_s < last.made_s + RETRY_S):
@@ -91,7 +93,9 @@ class SubdirectoryComparison:
             lambda done: api.dispatch(PublishRequest(done, topic_of(keyspace), data, ANSWER_MS))
         )
         received = outcome.replies if isinstance(outcome, CollectedReplies) else ()
-        replies = decode_replies("files", ((name_of(api, it.node), it.data) for it in received))
+        replies = decode_replies("files", ((name_of(api, reply.node), reply.data) for reply in received))
         current = confirm_directories(wholes, replies)[0]
-        results = {it: equals_subtotal({"subdirectory": it[1], "subtotal": it[2]}, current) for it in copies}
+        results = {
+            copy: equals_subtotal({"subdirectory": copy[1], "subtotal": copy[2]}, current) for copy in copies
+        }
         return Comparison(totals, results, now_s)

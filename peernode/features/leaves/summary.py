@@ -110,11 +110,15 @@ class SummarySchedule:
         """Return the encoded status report if it has changed and the rate limit allows it, and count it as sent."""
         if (encoded := encode_summary(summary)) == self._sent or not self._rate.allows(now_s):
             return None
-        totals = ((it.place, it.total or it.subtotal) for it in summary.bridges if it.state == "idle")
+        totals = (
+            (bridge.place, bridge.total or bridge.subtotal)
+            for bridge in summary.bridges
+            if bridge.state == "idle"
+        )
         checksums = {(place, total) for place, total in totals if total}
         problems = summary.problems[:ITEMS_MAX]
-        new_problems = [it for it in problems if it not in self._known_problems]
-        is_busy = any(it.state == "busy" for it in summary.bridges)
+        new_problems = [problem for problem in problems if problem not in self._known_problems]
+        is_busy = any(bridge.state == "busy" for bridge in summary.bridges)
         # The start of a busy state pays for its end too, because a stale `busy` would raise an alert.
         tokens = 1 + is_busy - self._was_busy
         if self._metered_rate and not (
@@ -141,14 +145,20 @@ def summarize(api: Api, findings: list[NodeFinding]) -> Summary:
     cause another report to be sent.
     """
     findings = [finding for finding in findings if not finding.get("is_awaited")]
-    troubled = {it["bridge"] for it in findings if "bridge" in it}
+    troubled = {finding["bridge"] for finding in findings if "bridge" in finding}
     texts = (re.sub(r"(?<![\w./-])\d[\d.]*(?![\w/-])", "#", finding["text"]) for finding in findings)
     problems = [elide(text, PROBLEM_CHARS_MAX) for text in texts]
     bridges = list(_bridge_summaries(api, troubled))
-    bridges.sort(key=lambda it: (it.state not in ("stuck", "stopped"), it.command, it.place))
-    running = (it.identity for it in EXPECTED_BRIDGES.get(api).running.values())
+    bridges.sort(
+        key=lambda summary: (summary.state not in ("stuck", "stopped"), summary.command, summary.place)
+    )
+    running = (connection.identity for connection in EXPECTED_BRIDGES.get(api).running.values())
     topics = sorted(
-        {it.place for it in running if it.kind == "reply" and not it.place.startswith(LOCAL_TOPICS)}
+        {
+            identity.place
+            for identity in running
+            if identity.kind == "reply" and not identity.place.startswith(LOCAL_TOPICS)
+        }
     )
     config, tags = api.node.config, dict(api.node.record.tags)
     summary = Summary(config.name, config.software, not findings, tags, problems, bridges, topics=topics)
@@ -157,11 +167,13 @@ def summarize(api: Api, findings: list[NodeFinding]) -> Summary:
 
 def _responder_prefixes(api: Api) -> list[str]:
     expected = EXPECTED_BRIDGES.get(api)
-    commands = (*expected.stopped(), *(it.identity for it in expected.running.values()))
+    commands = (*expected.stopped(), *(connection.identity for connection in expected.running.values()))
     prefixes = {Glob(command.place.encode()).prefix for command in commands if command.kind == "reply"}
     prefixes |= {cursor.prefix for cursor in api.node.replay_buffer.cursors if cursor.is_responder}
     own = (LOCAL_TOPICS.encode(), *BRIDGE_TOPICS, *RESERVED_TOPICS)
-    return sorted(it[:TEXT_CHARS_MAX].decode(errors="ignore") for it in prefixes if not it.startswith(own))
+    return sorted(
+        prefix[:TEXT_CHARS_MAX].decode(errors="ignore") for prefix in prefixes if not prefix.startswith(own)
+    )
 
 
 def _bridge_summaries(api: Api, troubled: set[str]) -> Iterator[BridgeSummary]:
@@ -172,12 +184,14 @@ def _bridge_summaries(api: Api, troubled: set[str]) -> Iterator[BridgeSummary]:
     """
     expected = EXPECTED_BRIDGES.get(api)
     failing = expected.failing(counts_loops=True)
-    yield from (_expected_summary(it, "stopped") for it in failing)
-    listed: set[tuple[str, str, str]] = {(it.kind, it.place, it.keyspace) for it in failing}
+    yield from (_expected_summary(identity, "stopped") for identity in failing)
+    listed: set[tuple[str, str, str]] = {
+        (identity.kind, identity.place, identity.keyspace) for identity in failing
+    }
     reports = list(bridge_reports(api))
-    yield from (_bridge_summary(*it, troubled) for it in reports if _name_of(*it) not in listed)
-    reported = {_name_of(*it) for it in reports}
-    for bridge in dict.fromkeys(it.identity for it in expected.running.values()):
+    yield from (_bridge_summary(*report, troubled) for report in reports if _name_of(*report) not in listed)
+    reported = {_name_of(*report) for report in reports}
+    for bridge in dict.fromkeys(connection.identity for connection in expected.running.values()):
         if bridge in failing or (bridge.kind, bridge.place, bridge.keyspace) in reported:
             continue
         if bridge.command in troubled:
@@ -205,7 +219,7 @@ def encode_summary(summary: Summary) -> bytes:
         encoded = msgspec.msgpack.encode(summary)
         if len(encoded) <= SUMMARY_BYTES_MAX:
             return encoded
-        longest = max(lists, key=lambda it: len(msgspec.msgpack.encode(it)))
+        longest = max(lists, key=lambda items: len(msgspec.msgpack.encode(items)))
         del longest[min(len(longest) - 1, ITEMS_MAX) :]
         summary = msgspec.structs.replace(
             summary,
@@ -249,10 +263,10 @@ def is_transferring(report: Report) -> bool:
 
 def _bridge_summary(kind: str, report: Report, troubled: set[str]) -> BridgeSummary:
     is_stuck = (
-        any(report.get(it) for it in ("problems", "paused", "held"))
+        any(report.get(field) for field in ("problems", "paused", "held"))
         or f"{COMMANDS[kind]} {report['place']}" in troubled
     )
-    is_busy = any(report.get(it) for it in (*OUT_OF_SYNC_FIELDS, "transfer"))
+    is_busy = any(report.get(field) for field in (*OUT_OF_SYNC_FIELDS, "transfer"))
     state: Literal["idle", "busy", "stuck"] = "stuck" if is_stuck else "busy" if is_busy else "idle"
     names = COMMANDS[kind], _short(report["place"]), _short(report["keyspace"])
     transfer = TRANSFERRING if state == "busy" and is_transferring(report) else ""

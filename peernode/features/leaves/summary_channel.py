@@ -103,7 +103,7 @@ class SummaryReceiver(ChannelHandler):
 
     def _describe(self) -> bytes:
         node, trouble = self._api.node, ""
-        states = {it.state for it in node.members.values()} - {MemberState.LEFT}
+        states = {member.state for member in node.members.values()} - {MemberState.LEFT}
         if node.record.cannot_store:
             trouble = "cannot store writes"
         elif states and MemberState.ALIVE not in states:

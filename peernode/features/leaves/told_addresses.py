@@ -48,7 +48,7 @@ class ToldAddresses:
         """Record that this member's current address is being sent to a leaf."""
         api = self._api
         address, port = api.node.record.address, api.shared.listen[1]
-        if [(it.address, it.port) for it in self._endpoints[-1:]] != [(address, port)]:
+        if [(endpoint.address, endpoint.port) for endpoint in self._endpoints[-1:]] != [(address, port)]:
             since_ms = api.node.time_ms(api.now()) - min(api.uptime_ms, LINK_AGE_MS)
             self._endpoints = [*self._endpoints, Endpoint(address, port, since_ms)][-MOVES_KEPT_MAX:]
             with suppress(OSError):  # a full disk must not keep leaves away
@@ -57,13 +57,15 @@ class ToldAddresses:
     def left_behind(self) -> dict[Endpoint, list[str]]:
         """Map each outdated address of this member to the users of the disconnected leaves that know no newer one."""
         node, found = self._api.node, dict[Endpoint, list[str]]()
-        has_other_way = any(node.may_serve(it) and not it.record.witness for it in node.members.values())
+        has_other_way = any(
+            node.may_serve(member) and not member.record.witness for member in node.members.values()
+        )
         if has_other_way or not any(map(self._is_outdated, self._endpoints)):
             return found
-        leaves = sorted(node.known_leaves(self._api.now()), key=lambda it: it.last_contact_ms)
+        leaves = sorted(node.known_leaves(self._api.now()), key=lambda leaf: leaf.last_contact_ms)
         present = {leaf.user for leaf in leaves if leaf.is_connected}
         for user, leaf in {leaf.user: leaf for leaf in leaves if leaf.user not in present}.items():
-            earlier = [it for it in self._endpoints if it.since_ms <= leaf.last_contact_ms]
+            earlier = [endpoint for endpoint in self._endpoints if endpoint.since_ms <= leaf.last_contact_ms]
             if self._is_outdated(known := (earlier or self._endpoints[:1])[-1]):
                 found.setdefault(known, []).append(user)
         return found

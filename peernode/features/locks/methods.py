@@ -147,8 +147,8 @@ def choose_ttl(
         stored_ms = ceil(ttl_ms * CLOCK_RATE_RATIO_MAX / OLD_LEASE_RATIO)
     if ttl_ms == (params.ttl_ms or LOCK_TTL_MS_DEFAULT):
         return stored_ms, respond
-    return stored_ms, lambda it: respond(
-        {"fence": it["fence"], "ttl_ms": ttl_ms} if isinstance(it, dict) else it
+    return stored_ms, lambda response: respond(
+        {"fence": response["fence"], "ttl_ms": ttl_ms} if isinstance(response, dict) else response
     )
 
 
@@ -481,7 +481,7 @@ def is_established(api: Api) -> bool:
     if isinstance(keyspace, RequestError) or keyspace.id in established:
         return True
     if (
-        sum(it.state is not MemberState.LEFT for it in node.members.values()) < AUTOMATIC_VOTER_COUNT
+        sum(member.state is not MemberState.LEFT for member in node.members.values()) < AUTOMATIC_VOTER_COUNT
         or not node.has_automatic_voters(keyspace.id)
         or node.is_known_to_every_majority(keyspace)
         or api.store.queries.count_keys(keyspace.id, api.now()) > 0

@@ -38,7 +38,9 @@ def check_health(api: Api) -> Iterator[NodeFinding]:
                 f"if all replicas are permanently lost, run: "
                 f"peernode keyspace rebalance {quote(definition.name)} --force"
             )
-        elif all(len(it["ready"]) >= placement["replicas"] for it in placement["map"]):
+        elif all(
+            len(shard_placement["ready"]) >= placement["replicas"] for shard_placement in placement["map"]
+        ):
             remedy = "check the disks of these members and the network between them: peernode doctor"
         else:
             remedy += "to replace a lost member at once, run: peernode forget NAME"

@@ -45,9 +45,9 @@ def mget(
 
     def merge(pages: dict[ShardId, MgetResponse]) -> MgetResponse:
         found = {
-            i: it
+            i: listed
             for shard, page in pages.items()
-            for i, it in zip(groups[shard], page["items"], strict=False)
+            for i, listed in zip(groups[shard], page["items"], strict=False)
         }
         items: list[ListedKey | MissingKey] = []
         size = 0
@@ -67,7 +67,7 @@ def mput(
 ) -> None:
     """Write keys to their shards, atomically within each. An invalid item fails the request before any is written."""
     groups = group_by_shard(definition, (item.key for item in params.items))
-    error = next(filter(None, (check_item(it.key, it.value, it.ttl_ms) for it in params.items)), None)
+    error = next(filter(None, (check_item(item.key, item.value, item.ttl_ms) for item in params.items)), None)
     if error is not None or (params.if_absent and len(groups) > 1):
         respond(error or IF_ABSENT_ACROSS_SHARDS)
         return
@@ -92,7 +92,7 @@ def mput(
 
 def partial_write_error(errors: list[RequestError], written: list[int], total: int) -> RequestError:
     """Return the error of an `mput` that failed on some shards. `written` lists the items that succeeded."""
-    error = min(errors, key=lambda it: it.code not in ("unknown_outcome", "timeout"))
+    error = min(errors, key=lambda error: error.code not in ("unknown_outcome", "timeout"))
     if not written:
         return error
     message = f"only {len(written)} of {total} keys are known to be written; for one shard, {error.message}"
@@ -115,7 +115,7 @@ def scan(
         return response
 
     part = replace(params, limit=limit_per_shard(limit, len(shards)), skip_shards=())
-    shards = [it for it in shards if it[1] not in params.skip_shards]
+    shards = [shard for shard in shards if shard[1] not in params.skip_shards]
     ShardedRequest(api, "kv.scan", params, respond, sink).run_on_all(dict.fromkeys(shards, part), merge)
 
 
@@ -142,7 +142,11 @@ def all_conflicts(api: Api, params: KvConflicts, respond: Responder[Any], sink: 
         else:
             shards = api.node.shards
             _list_conflicts(
-                api, [it for it in shards.definitions.values() if shards.find(it.name)], params, respond, sink
+                api,
+                [definition for definition in shards.definitions.values() if shards.find(definition.name)],
+                params,
+                respond,
+                sink,
             )
 
     api.when_durable(read)
@@ -160,7 +164,10 @@ def _list_conflicts(
         if params.after and params.after.startswith(SHARDED_CURSOR)
         else None
     )
-    ids, limit = {it.name: it.id.to_bytes(8, "big") for it in definitions}, min(params.limit, SCAN_ITEMS_MAX)
+    ids, limit = (
+        {definition.name: definition.id.to_bytes(8, "big") for definition in definitions},
+        min(params.limit, SCAN_ITEMS_MAX),
+    )
 
     def position_of(item: Undecided) -> bytes:
         return ids[item["keyspace"]] + item["key"]
@@ -172,10 +179,13 @@ def _list_conflicts(
 
     parts = {
         shard: replace(
-            params, keyspace=it.name, after=after, limit=limit_per_shard(limit, placement_of(it).shards)
+            params,
+            keyspace=definition.name,
+            after=after,
+            limit=limit_per_shard(limit, placement_of(definition).shards),
         )
-        for it in definitions
-        for shard in shards_of(it)
+        for definition in definitions
+        for shard in shards_of(definition)
     }
     ShardedRequest(api, "kv.conflicts", params, respond, sink).run_on_all(parts, merge)
 

@@ -85,8 +85,8 @@ def check_zones(
 
 def check_zone_tags(definition: KeyspaceDefinition, members: list[PlacementMember]) -> Iterator[NodeFinding]:
     """Report eligible members without a zone, if others have one."""
-    eligible = [it for it in members if it["eligible"] and it["state"] not in GONE_STATES]
-    untagged = [it["name"] for it in eligible if not it["zone"]]
+    eligible = [member for member in members if member["eligible"] and member["state"] not in GONE_STATES]
+    untagged = [member["name"] for member in eligible if not member["zone"]]
     if placement_of(definition).replicas > 1 and 0 < len(untagged) < len(eligible):
         text = (
             f"some members of the keyspace {definition.name} have no zone tag: {short_list(untagged)}; "
@@ -100,7 +100,9 @@ def check_members(definition: KeyspaceDefinition, members: list[PlacementMember]
     """Report replicas on members that should have none, and members for which there are too few shards."""
     name, placement = definition.name, placement_of(definition)
     if ineligible := [
-        member_label(it, members) for it in members if not it["eligible"] and (it["ready"] or it["assigned"])
+        member_label(member, members)
+        for member in members
+        if not member["eligible"] and (member["ready"] or member["assigned"])
     ]:
         text = f"the keyspace {name} has replicas on members that are not eligible: {short_list(ineligible)}"
         remedy = (
@@ -151,7 +153,9 @@ def check_disk_size(api: Api) -> Iterator[NodeFinding]:
 def expected_growth(api: Api) -> float:
     """Estimate the entries still to come, as a multiple of those stored, from each keyspace's complete replicas."""
     shards = api.node.shards
-    entries = {shard: api.node.store_of(it).content.entries for shard, it in shards.replicas.items()}
+    entries = {
+        shard: api.node.store_of(replica).content.entries for shard, replica in shards.replicas.items()
+    }
     complete, to_come = {replica.shard for replica in complete_replicas(api)}, 0.0
     for keyspace in {keyspace for keyspace, _ in complete}:
         all_shards = {(keyspace, index) for index in range(placement_of(shards.definitions[keyspace]).shards)}

@@ -71,8 +71,8 @@ def shared_addresses(shard_map: ShardMap) -> dict[str, str]:
     for master in find_masters(shard_map, shard_map.reachable):
         names.setdefault(master.address, []).append(master.name)
     return {
-        address: f"{short_list(sorted(it))} all advertise {address} to Redis Cluster clients, "
+        address: f"{short_list(sorted(holders))} all advertise {address} to Redis Cluster clients, "
         "which can reach only one member there"
-        for address, it in names.items()
-        if len(it) > 1
+        for address, holders in names.items()
+        if len(holders) > 1
     }

@@ -149,11 +149,15 @@ class ServiceRouter:
         """Return token heads that cover every write to a shard that a client of this node may have seen."""
         node = self._api.node
         local = [
-            (shard, node.store_of(it).token_heads)
-            for shard, it in node.shards.replicas.items()
-            if not it.is_retained
+            (shard, node.store_of(replica).token_heads)
+            for shard, replica in node.shards.replicas.items()
+            if not replica.is_retained
         ]
-        vectors = [it for it in (*self._last_heads.items(), *local) if any(head for _, _, head in it[1])]
+        vectors = [
+            shard_heads
+            for shard_heads in (*self._last_heads.items(), *local)
+            if any(head for _, _, head in shard_heads[1])
+        ]
         return join_heads(*(token_heads_of(self._api, shard, heads) for shard, heads in vectors))
 
     def _route(

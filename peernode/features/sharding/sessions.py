@@ -58,7 +58,11 @@ class ShardedRequest:
         def finish() -> ShardOutcome:
             results = {shard: pending[shard]() for shard in parts}
             outcomes = {shard: result.outcome for shard, result in results.items()}
-            errors = [it for it in outcomes.values() if isinstance(it, RequestError) and not self._is_write]
+            errors = [
+                outcome
+                for outcome in outcomes.values()
+                if isinstance(outcome, RequestError) and not self._is_write
+            ]
             heads = [head for result in results.values() for head in result.heads]
             return ShardOutcome(errors[0] if errors else merge(outcomes), heads)
 

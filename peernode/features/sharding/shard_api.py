@@ -36,7 +36,7 @@ def _create_views(api: Api) -> dict[ShardReplica, Api]:
     views: dict[ShardReplica, Api] = {}
 
     def release_dropped(_: ShardRolesChanged) -> None:
-        for replica in [it for it in views if it.state is ReplicaState.NONE]:
+        for replica in [replica for replica in views if replica.state is ReplicaState.NONE]:
             del views[replica]
 
     api.runtime.subscribe(ShardRolesChanged, release_dropped)

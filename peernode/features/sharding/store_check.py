@@ -32,7 +32,9 @@ def check_shards(
         is_skipped = skips_unavailable and isinstance(outcome, RequestError) and outcome.code == "unavailable"
         outcomes.append({} if is_skipped else outcome)
         if len(outcomes) == len(shards):
-            error = next((it for it in outcomes if isinstance(it, RequestError)), None)
+            error = next(
+                (other_outcome for other_outcome in outcomes if isinstance(other_outcome, RequestError)), None
+            )
             respond(error or {})
 
     for shard in shards:

@@ -71,15 +71,17 @@ async def wait_for_shards(
     api: Api, names: tuple[str, ...] | None, survey: Survey
 ) -> tuple[list[ScopedHead], list[MissingData]]:
     """Wait for each shard of the named keyspaces, or of all. Return the token heads reached, and what is missing."""
-    rounds = [ROUNDS.get(api).join(it, survey) for it in sharded_keyspaces(api, names)]
+    rounds = [ROUNDS.get(api).join(definition, survey) for definition in sharded_keyspaces(api, names)]
     for joined in rounds:
         await joined.done.wait()
-    return [head for it in rounds for head in it.heads], [gap for it in rounds for gap in it.missing]
+    return [head for current in rounds for head in current.heads], [
+        gap for current in rounds for gap in current.missing
+    ]
 
 
 def sharded_keyspaces(api: Api, names: tuple[str, ...] | None) -> list[KeyspaceDefinition]:
     shards = api.node.shards
-    names = tuple(it.name for it in shards.definitions.values()) if names is None else names
+    names = tuple(definition.name for definition in shards.definitions.values()) if names is None else names
     return list(dict.fromkeys(filter(None, map(shards.find, names))))
 
 
@@ -90,12 +92,12 @@ async def wait_for_shard(api: Api, definition: KeyspaceDefinition, shard: ShardI
     """
     surveys = current.surveys.values()
     heads = token_heads_of(
-        api, shard, join_heads(*(api.node.claims.heads_to_read(it, shard) for it in surveys))
+        api, shard, join_heads(*(api.node.claims.heads_to_read(survey, shard) for survey in surveys))
     )
     read_nothing = ServiceCall("kv.mget", KvMget([], definition.name), False, heads)
     outcome: object = await result_of(
         lambda on_result: ROUTER.get(api).call(
-            shard, read_nothing, lambda it, _: on_result(it), is_long_poll=True
+            shard, read_nothing, lambda outcome, _: on_result(outcome), is_long_poll=True
         )
     )
     if not isinstance(outcome, RequestError):
@@ -110,7 +112,9 @@ async def wait_for_shard(api: Api, definition: KeyspaceDefinition, shard: ShardI
             "reason": f"{gap} has no reachable replica (replicas: {names})",
         }
     else:
-        names = short_list(sorted({api.node.label_of(node) for it in surveys for node in it.of(shard)}))
+        names = short_list(
+            sorted({api.node.label_of(node) for survey in surveys for node in survey.of(shard)})
+        )
         cause = "cannot reach each other" if location.disconnected else "have not exchanged all writes"
         item = {"state": "behind", "reason": f"the replicas of {gap} {cause} ({names})"}
     current.missing.append(item | {"keyspace": definition.name, "shard": shard[1]})

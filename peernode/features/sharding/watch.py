@@ -57,7 +57,10 @@ def watch(
     state, hub = _initial_state(definition, params), HUB.get(api)
     if isinstance(state, RequestError):
         respond(state)
-    elif sum(len(it.state.shards) for it in hub.watches) + len(state.shards) > SHARD_WATCHERS_MAX:
+    elif (
+        sum(len(subscription.state.shards) for subscription in hub.watches) + len(state.shards)
+        > SHARD_WATCHERS_MAX
+    ):
         respond(TOO_MANY_WATCHERS)
     elif refusal := CALL_SHARES.get(api).take(SHARD_WATCHERS, state, sink.user, len(state.shards)):
         respond(refusal)
@@ -114,7 +117,7 @@ class ShardedSubscription:
             session := decode_session_token(self._params.after), SessionHeads
         ):
             self._session_heads = {
-                it: heads_of_shard((self._keyspace, it), session.shards) for it in self.state.shards
+                shard: heads_of_shard((self._keyspace, shard), session.shards) for shard in self.state.shards
             }
         self._subscription.on_drained, self._subscription.on_close = self._on_drained, self._close
         self._hub.watches.add(self)

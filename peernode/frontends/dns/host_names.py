@@ -128,8 +128,10 @@ async def _resolve_in_thread(name: str) -> tuple[Address, ...]:
 
 
 def _resolve(name: str) -> tuple[Address, ...]:
-    addresses = {ip_address(it[0]) for *_, it in socket.getaddrinfo(name, None, type=socket.SOCK_STREAM)}
-    return tuple(sorted(addresses, key=lambda it: (it.version, it))[:ADDRESSES_OF_NAME_MAX])
+    addresses = {
+        ip_address(sockaddr[0]) for *_, sockaddr in socket.getaddrinfo(name, None, type=socket.SOCK_STREAM)
+    }
+    return tuple(sorted(addresses, key=lambda address: (address.version, address))[:ADDRESSES_OF_NAME_MAX])
 
 
 @lru_cache(DNS_NAMES_KEPT)

@@ -69,7 +69,7 @@ def parse_query(wire: bytes) -> Query | None:
         records = [_parse_record(parser) for _ in range(sum(counts))]
     except DNSException:
         return None
-    edns = [it for it in records if it is not None]
+    edns = [edns for edns in records if edns is not None]
     if len(edns) > 1 or parser.remaining():
         return None
     return Query(query_id, bits, name, RdataType(rdtype), rdclass, edns[0] if edns else None)

@@ -101,7 +101,7 @@ class Zone:
         async with reading:
             if (found := self.find_nowait(query)) is None:
                 started_s, labels = trio.current_time(), query.name.labels[: -len(self._origin)]
-                found = await self._read([it.lower().decode("latin-1") for it in labels])
+                found = await self._read([label.lower().decode("latin-1") for label in labels])
                 now_s = trio.current_time()
                 kept_s = min(DNS_TTL_S, max(DNS_CACHE_S, READ_REUSE * (now_s - started_s)))
                 self._cache.pop(query.name, None)
@@ -115,9 +115,9 @@ class Zone:
         if query.rdtype in self._apex and query.name == self._origin:
             return Response(rcode.NOERROR, [(query.name, self._apex[query.rdtype])])
         located = [
-            (it, addresses)
-            for it in found.endpoints
-            if (addresses := self._hosts.addresses(found.owner, it.host))
+            (endpoint, addresses)
+            for endpoint in found.endpoints
+            if (addresses := self._hosts.addresses(found.owner, endpoint.host))
         ]
         if found.endpoints and not located and query.rdtype in (A, AAAA, SRV, ANY):
             return Response(rcode.SERVFAIL)
@@ -152,20 +152,28 @@ class Zone:
                 return rcode.SERVFAIL
             exists = exists or bool(page["instances"])
             passing = offered(sample + page["instances"])
-            sample = sorted(passing, key=lambda it: hash((salt, it["address"], it["port"])))[:DNS_ANSWERS_MAX]
+            sample = sorted(
+                passing, key=lambda instance: hash((salt, instance["address"], instance["port"]))
+            )[:DNS_ANSWERS_MAX]
             if (after := page["next"]) is None:
-                endpoints = [Endpoint(it["address"], it["port"], it["weight"]) for it in sample]
+                endpoints = [
+                    Endpoint(instance["address"], instance["port"], instance["weight"]) for instance in sample
+                ]
                 return found_at(endpoints, f"{service}.service") if exists else rcode.NXDOMAIN
 
     def _read_member(self, name: str) -> Found | rcode.Rcode:
         node = self._api.node
-        live = {it.node: it.record for it in node.members.values() if it.state not in GONE_STATES}
-        named = {
-            node_id: it for node_id, it in (live | {node.node_id: node.record}).items() if it.name == name
+        live = {
+            member.node: member.record for member in node.members.values() if member.state not in GONE_STATES
         }
-        reachable = (it for node_id, it in named.items() if is_reachable_here(self._api, node_id))
+        named = {
+            node_id: record
+            for node_id, record in (live | {node.node_id: node.record}).items()
+            if record.name == name
+        }
+        reachable = (record for node_id, record in named.items() if is_reachable_here(self._api, node_id))
         try:
-            endpoints = [Endpoint(split_address(it.address)[0]) for it in reachable]
+            endpoints = [Endpoint(split_address(record.address)[0]) for record in reachable]
         except ValueError:  # a member may advertise any text as its address
             return rcode.SERVFAIL
         return found_at(endpoints, f"{name}.node") if named else rcode.NXDOMAIN
@@ -182,24 +190,29 @@ class Zone:
             for address in addresses:
                 if ADDRESS_TYPES[address.version] == rdtype:
                     weights[address] = weights.get(address, 0) + endpoint.weight
-        answer = ((query.name, record(rdtype, it.packed)) for it in self._shuffled(weights))
+        answer = ((query.name, record(rdtype, address.packed)) for address in self._shuffled(weights))
         return Response(rcode.NOERROR, answer) if weights else None
 
     def _services(self, query: Query, located: list[tuple[Endpoint, tuple[Address, ...]]]) -> Response | None:
-        weights = {(addresses[0], it.port): it.weight for it, addresses in located if it.port}
+        weights = {
+            (addresses[0], endpoint.port): endpoint.weight for endpoint, addresses in located if endpoint.port
+        }
         chosen = self._shuffled(weights)
         # RFC 2782 forbids compressing the target, as dnspython's own class for SRV records would.
-        data = (struct.pack("!3H", 1, weights[it], it[1]) + self._target(it[0])[1] for it in chosen)
-        additional = (
-            (self._target(it)[0], record(ADDRESS_TYPES[it.version], it.packed))
-            for it in dict.fromkeys(address for address, _ in chosen)
+        data = (
+            struct.pack("!3H", 1, weights[endpoint], endpoint[1]) + self._target(endpoint[0])[1]
+            for endpoint in chosen
         )
-        answer = ((query.name, record(SRV, it)) for it in data)
+        additional = (
+            (self._target(host)[0], record(ADDRESS_TYPES[host.version], host.packed))
+            for host in dict.fromkeys(address for address, _ in chosen)
+        )
+        answer = ((query.name, record(SRV, rdata)) for rdata in data)
         return Response(rcode.NOERROR, answer, (), additional) if chosen else None
 
     def _shuffled(self, weights: dict[T, int]) -> list[T]:
         """Return the keys in a random order, in which each is first in proportion to its weight."""
-        return sorted(weights, key=lambda it: self._random.expovariate(weights[it]))[:DNS_ANSWERS_MAX]
+        return sorted(weights, key=lambda choice: self._random.expovariate(weights[choice]))[:DNS_ANSWERS_MAX]
 
     def _target_of(self, address: Address) -> tuple[Name, bytes]:
         target = Name([label_of(address), "addr", *self._origin.labels])
@@ -207,7 +220,11 @@ class Zone:
 
 
 def found_at(endpoints: list[Endpoint], owner: str = "") -> Found:
-    return Found(endpoints, sorted({it.host for it in endpoints if parse_address(it.host) is None}), owner)
+    return Found(
+        endpoints,
+        sorted({endpoint.host for endpoint in endpoints if parse_address(endpoint.host) is None}),
+        owner,
+    )
 
 
 def label_of(address: Address) -> str:

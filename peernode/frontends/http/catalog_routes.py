@@ -19,10 +19,13 @@ async def service_targets(api: Api, request: HttpRequest) -> HttpResponse:
     """List the instances of one `service` or of all, for Prometheus service discovery (`http_sd_configs`).
     Instances that do not pass their check are included, so that Prometheus can report them as down.
     Those whose address may belong to another machine in this network are not."""
-    instances = [it for it in await read_catalog(api, request) if it["reachable"]]
+    instances = [instance for instance in await read_catalog(api, request) if instance["reachable"]]
     # Of several registrations of one address and port, a passing one comes last and remains.
-    targets = {(it["service"], it["address"], it["port"]): it for it in instances + offered(instances)}
-    return HttpResponse(encode_json([target_group(it) for it in targets.values()]))
+    targets = {
+        (instance["service"], instance["address"], instance["port"]): instance
+        for instance in instances + offered(instances)
+    }
+    return HttpResponse(encode_json([target_group(instance) for instance in targets.values()]))
 
 
 def target_group(instance: ServiceInstance) -> dict[str, object]:

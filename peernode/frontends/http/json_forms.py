@@ -67,10 +67,10 @@ def from_json_form(fields: Mapping[str, object]) -> dict[str, object]:
             raise ValueError(f"give only one of `{plain}` and `{plain}{BASE64_SUFFIX}`")
         if plain != name:
             params[plain] = (
-                [_decode(name, it) for it in field] if isinstance(field, list) else _decode(name, field)
+                [_decode(name, item) for item in field] if isinstance(field, list) else _decode(name, field)
             )
         elif isinstance(field, list):
-            params[name] = [from_json_form(it) if isinstance(it, dict) else it for it in field]
+            params[name] = [from_json_form(item) if isinstance(item, dict) else item for item in field]
         else:
             params[name] = field
     return params
@@ -88,15 +88,15 @@ def params_schemas(types: list[type[Params]]) -> dict[str, Any]:
                 schema["properties"][form] = form_schema
             if name in schema["required"]:
                 schema["required"].remove(name)
-                either = [{"required": [it]} for it in (name, name + BASE64_SUFFIX)]
+                either = [{"required": [required]} for required in (name, name + BASE64_SUFFIX)]
                 schema.setdefault("allOf", []).append({"oneOf": either})
     return schemas
 
 
 def _without_base64(schema: Any) -> Any:
     if isinstance(schema, dict):
-        return {name: _without_base64(it) for name, it in schema.items() if name != "contentEncoding"}
-    return [_without_base64(it) for it in schema] if isinstance(schema, list) else schema
+        return {name: _without_base64(item) for name, item in schema.items() if name != "contentEncoding"}
+    return [_without_base64(item) for item in schema] if isinstance(schema, list) else schema
 
 
 def _decode(name: str, text: object) -> bytes:

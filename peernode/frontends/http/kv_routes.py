@@ -117,7 +117,7 @@ async def write(api: Api, request: HttpRequest, method: str, params: dict[str, A
 
 async def validators_of(api: Api, request: HttpRequest, params: dict[str, Any]) -> Validators | None:
     """Return the ETag and modification time of the key that a write will change, or None if it is absent."""
-    read_params = {name: it for name, it in params.items() if name in ("keyspace", "after")}
+    read_params = {name: value for name, value in params.items() if name in ("keyspace", "after")}
     keyspace = api.store.queries.resolve_locally(params.get("keyspace", DEFAULT_KEYSPACE))
     if not isinstance(keyspace, RequestError) and api.node.has_voters(keyspace.id):
         read_params["level"] = "quorum"  # the local copy may be stale

@@ -121,14 +121,16 @@ def member_metrics(api: Api, status: Status) -> Iterator[Metric]:
     yield gauge(
         "members",
         "Number of members in each state, including this node.",
-        {(it,): states[it] for it in MemberState},
+        {(state,): states[state] for state in MemberState},
         "state",
     )
-    changes = {(it,): api.shared.metrics.member_changes[it] for it in MemberState}
+    changes = {(state,): api.shared.metrics.member_changes[state] for state in MemberState}
     yield counter("member_changes", "Member state changes, by new state.", changes, "state")
     peers = [member for member in node.members.values() if member.state is not MemberState.LEFT]
     by_labels = {
-        (it.record.name, node_text(it.node)[:8]): it for it in peers if len(peers) <= METRICS_MEMBERS_MAX
+        (peer.record.name, node_text(peer.node)[:8]): peer
+        for peer in peers
+        if len(peers) <= METRICS_MEMBERS_MAX
     }
     lags = {
         labels: api.store.queries.lag(member.node)
@@ -154,14 +156,16 @@ def roster_metrics(api: Api) -> Iterator[Metric]:
     """
     roster = api.node.attendance(api.now())
     by_labels = {
-        (it.entry.name, node_text(node)[:8]): it
-        for node, it in roster.items()
-        if it.away_ms or len(roster) - 1 <= METRICS_MEMBERS_MAX
+        (attendance.entry.name, node_text(node)[:8]): attendance
+        for node, attendance in roster.items()
+        if attendance.away_ms or len(roster) - 1 <= METRICS_MEMBERS_MAX
     }
     seen_s = {
-        labels: it.last_seen_ms / 1000 for labels, it in by_labels.items() if it.last_seen_ms is not None
+        labels: attendance.last_seen_ms / 1000
+        for labels, attendance in by_labels.items()
+        if attendance.last_seen_ms is not None
     }
-    away_s = {labels: it.away_ms / 1000 for labels, it in by_labels.items()}
+    away_s = {labels: attendance.away_ms / 1000 for labels, attendance in by_labels.items()}
     yield gauge(
         "member_last_seen_timestamp_seconds",
         "When a member was last heard, in cluster time.",
@@ -190,26 +194,29 @@ def leaf_metrics(api: Api, status: Status) -> Iterator[Metric]:
     views = (
         [] if own or api.store.queries.filling_error else leaf_views(api, api.node.known_leaves(api.now()))
     )
-    leaves = [it for it in views if not it["replaced"]]
+    leaves = [leaf for leaf in views if not leaf["replaced"]]
     states = Counter(map(leaf_state, leaves))
     yield gauge(
-        "leaves", "Number of leaves in each state.", {(it,): states[it] for it in LEAF_STATES}, "state"
+        "leaves",
+        "Number of leaves in each state.",
+        {(state,): states[state] for state in LEAF_STATES},
+        "state",
     )
     listed = {
-        (it["user"], it["id"][:8]): it
-        for it in leaves
-        if len(leaves) <= METRICS_MEMBERS_MAX or it["site_problems"]
+        (leaf["user"], leaf["id"][:8]): leaf
+        for leaf in leaves
+        if len(leaves) <= METRICS_MEMBERS_MAX or leaf["site_problems"]
     }
-    away_s = {labels: it["away_ms"] / 1000 for labels, it in listed.items()}
-    current = {labels: it["current"] for labels, it in listed.items()}
-    cloned = {labels: it["cloned"] for labels, it in listed.items()}
-    healthy = {labels: it["healthy"] for labels, it in listed.items() if it["healthy"] is not None}
+    away_s = {labels: leaf["away_ms"] / 1000 for labels, leaf in listed.items()}
+    current = {labels: leaf["current"] for labels, leaf in listed.items()}
+    cloned = {labels: leaf["cloned"] for labels, leaf in listed.items()}
+    healthy = {labels: leaf["healthy"] for labels, leaf in listed.items() if leaf["healthy"] is not None}
     stopped = {
-        labels: [bridge["state"] for bridge in it["bridges"]].count("stopped")
-        for labels, it in listed.items()
+        labels: [bridge["state"] for bridge in leaf["bridges"]].count("stopped")
+        for labels, leaf in listed.items()
     }
     yield gauge("leaf_away_seconds", "Time since a leaf's last contact.", away_s, "user", "id")
-    problem_s = {labels: it["problem_ms"] / 1000 for labels, it in listed.items()}
+    problem_s = {labels: leaf["problem_ms"] / 1000 for labels, leaf in listed.items()}
     yield gauge("leaf_problem_seconds", "How long a site has had any problem.", problem_s, "user", "id")
     other_s = {labels: leaf["other_problem_ms"] / 1000 for labels, leaf in listed.items()}
     yield gauge(
@@ -266,15 +273,21 @@ def transfer_metrics(api: Api) -> Iterator[Metric]:
 
 def shard_metrics(api: Api) -> Iterator[Metric]:
     definitions = api.node.shards.definitions.values()
-    shards = Counter({(it.name, state): 0 for it in definitions for state in STATES})
+    shards = Counter({(definition.name, state): 0 for definition in definitions for state in STATES})
     shards.update(
-        (it.name, location.state) for it in definitions for location in api.node.claims.locations(it.id)
+        (definition.name, location.state)
+        for definition in definitions
+        for location in api.node.claims.locations(definition.id)
     )
     replicas = Counter(
-        {(it.name, state): 0 for it in definitions for state in ("filling", "ready", "draining")}
+        {
+            (definition.name, state): 0
+            for definition in definitions
+            for state in ("filling", "ready", "draining")
+        }
     )
-    replicas.update((it.definition.name, it.state.name.lower()) for it in local_replicas(api))
-    keys = {(it.name,): 0 for it in definitions}
+    replicas.update((replica.definition.name, replica.state.name.lower()) for replica in local_replicas(api))
+    keys = {(definition.name,): 0 for definition in definitions}
     for replica in complete_replicas(api):
         keys[replica.definition.name,] += key_count(api, replica)
     forwarded = {(code,): count for code, count in api.node.shards.forwarded_counts.items()}
@@ -323,7 +336,7 @@ def voting_metrics(api: Api) -> Iterator[Metric]:
 def usage_metrics(api: Api) -> Iterator[Metric]:
     assert api.shared.metrics is not None
     api.shared.metrics.flush_cached_calls()
-    durations = {(method,): it for method, it in api.shared.metrics.durations.items()}
+    durations = {(method,): histogram for method, histogram in api.shared.metrics.durations.items()}
     yield counter(
         "requests",
         "API requests received over the socket and HTTP.",

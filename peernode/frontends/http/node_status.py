@@ -103,7 +103,7 @@ def scrape_target(tag: str, address: str, own_address: str, *, is_hidden: bool =
     of a member that `is_hidden` behind NAT is of no use, and may belong to another device in this network.
     """
     try:
-        host, own_host = (split_address(it)[0] for it in (address, own_address))
+        host, own_host = (split_address(named)[0] for named in (address, own_address))
         http_host, port = (host, int(tag[1:])) if tag.startswith(":") else split_address(tag, DEFAULT_PORT)
     except ValueError:
         return None

@@ -264,5 +264,5 @@ def schema_of(method: str, name: str) -> dict[str, Any]:
     params = METHODS[method].params
     if name in ("ttl", "keyspace") or scalar_fields(params).get(name) in (bytes, str):
         return {"type": "string"}
-    (field,) = (it for it in msgspec.structs.fields(params) if it.encode_name == name)
+    (field,) = (field for field in msgspec.structs.fields(params) if field.encode_name == name)
     return msgspec.json.schema(field.type)

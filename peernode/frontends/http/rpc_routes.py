@@ -53,7 +53,9 @@ async def transact(api: Api, request: HttpRequest) -> HttpResponse:
     params, defaults = json_params(request, "txn.commit"), params_of(request, "txn.commit")
     for name in ("checks", "writes"):
         if isinstance(operations := params.get(name), list):
-            params[name] = [defaults | it if isinstance(it, dict) else it for it in operations]
+            params[name] = [
+                defaults | operation if isinstance(operation, dict) else operation for operation in operations
+            ]
     result = await call_for(api, request, "txn.commit", params)
     written = zip(parse_params(TxnCommit, params).writes, result["versions"], strict=True)
     writes = [{"key": write.key, "version": version} for write, version in written]

@@ -143,7 +143,7 @@ class PublisherCursors:
         yield format_message(
             self._shorten_token(),
             None,
-            {name: it for name, it in payload.items() if name not in ("subscription", "heard")},
+            {name: value for name, value in payload.items() if name not in ("subscription", "heard")},
         )
 
     def _shorten_token(self) -> str:
@@ -170,7 +170,9 @@ def format_message(
     Without a `payload`, it only updates the client's last event id. Without a `kind`, a browser passes it to
     `onmessage`.
     """
-    lines = [f"{name}: {it}\n".encode() for name, it in (("id", token), ("event", kind)) if it is not None]
+    lines = [
+        f"{name}: {text}\n".encode() for name, text in (("id", token), ("event", kind)) if text is not None
+    ]
     return b"".join([*lines, b"" if payload is None else b"data: " + encode_json(payload), b"\n"])
 
 

@@ -81,9 +81,9 @@ class ChangeDispatcher:
 
     def shards_of(self, name: str) -> list[RedisDatabase]:
         return [
-            it
-            for it in self.shards.values()
-            if it.name == name and it.shard and it.shard.replica.role.is_acting
+            database
+            for database in self.shards.values()
+            if database.name == name and database.shard and database.shard.replica.role.is_acting
         ]
 
     def close(self) -> None:
@@ -97,7 +97,7 @@ class ChangeDispatcher:
         self.observes_commands = bool(self.tracking.clients) or self.events.is_enabled
         is_needed = self.observes_commands or self.packed.has_recent_writes
         if is_needed != self.is_subscribed:
-            for feed in (self._changes, *(it.queries.change_feed for it in self.shards.values())):
+            for feed in (self._changes, *(database.queries.change_feed for database in self.shards.values())):
                 (self._follow if is_needed else self._unfollow)(feed)
         self.is_subscribed = is_needed
 
@@ -182,7 +182,7 @@ class ChangeDispatcher:
         if is_deleted and any(event[0] in "hsz" for event in events):
             # A STORE command with an empty result only deletes the key.
             events = [
-                *(it for it in events if not it.endswith("store")),
+                *(event for event in events if not event.endswith("store")),
                 DELETED,
             ]
         self.events.record_write(
@@ -228,7 +228,11 @@ class ChangeDispatcher:
         """Map the ID of each database's keyspace to the number of that database."""
         resolve = self._context.api.store.queries.resolve_locally
         resolved = [(resolve(database.name), number) for number, database in enumerate(self._databases)]
-        return {it.id: number for it, number in reversed(resolved) if isinstance(it, KeyspaceDefinition)}
+        return {
+            definition.id: number
+            for definition, number in reversed(resolved)
+            if isinstance(definition, KeyspaceDefinition)
+        }
 
 
 def group_by_key(entries: list[Entry]) -> dict[FullKey, list[Entry]]:
@@ -240,6 +244,6 @@ def group_by_key(entries: list[Entry]) -> dict[FullKey, list[Entry]]:
     for entry in entries:
         group = groups.setdefault((entry.keyspace, entry.key), [])
         if group and not isinstance(entry, MemberChange):
-            group[:] = [it for it in group if isinstance(it, MemberChange)]
+            group[:] = [entry for entry in group if isinstance(entry, MemberChange)]
         group.append(entry)
     return groups

@@ -59,7 +59,7 @@ class PatternTable:
 
     def matching(self, name: bytes) -> list[bytes]:
         """Return the patterns that match `name`."""
-        return [it for it in self._index.matching(name) if self._globs[it].fullmatch(name)]
+        return [pattern for pattern in self._index.matching(name) if self._globs[pattern].fullmatch(name)]
 
 
 @lru_cache(GLOB_CACHE_SIZE)
@@ -130,5 +130,5 @@ def _parse_char_class(pattern: bytes, offset: int) -> tuple[bytes, int]:
         offset += 1
     if not ranges:
         return (b"." if is_negated else b"(?!)"), offset + 1
-    chars = b"".join(b"\\x%02x-\\x%02x" % it for it in ranges)
+    chars = b"".join(b"\\x%02x-\\x%02x" % span for span in ranges)
     return b"[%b%b]" % (b"^" * is_negated, chars), offset + 1

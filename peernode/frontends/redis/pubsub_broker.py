@@ -201,7 +201,7 @@ class PubSubBroker:
 
     def _count_by_patterns(self, channel: bytes) -> int:
         patterns = {*self.patterns.matching(channel), *self.remote.patterns.matching(channel)}
-        return sum(self.subscriber_count((PATTERN, it)) for it in patterns)
+        return sum(self.subscriber_count((PATTERN, pattern)) for pattern in patterns)
 
     def _publish_after_commit(self, topic: str, message: bytes) -> None:
         """Queue a message until the current commit ends. Drop it if its script or transaction is stopped.
@@ -277,7 +277,9 @@ class PubSubBroker:
     def _disconnect_slowest(self) -> None:
         """Disconnect subscribers, largest backlog first, until their total unsent output is within the limit."""
         backlogs = {
-            it.connection: it.connection.unsent_bytes for it in self._sessions.values() if it.subscriptions
+            subscriber.connection: subscriber.connection.unsent_bytes
+            for subscriber in self._sessions.values()
+            if subscriber.subscriptions
         }
         while backlogs and sum(backlogs.values()) > CLIENTS_BYTES_MAX:
             slowest = max(backlogs, key=backlogs.__getitem__)

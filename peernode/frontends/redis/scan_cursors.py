@@ -86,7 +86,7 @@ class ScanCursors:
         if cursor >= form.hashed_min:
             position, hashed = divmod(cursor - form.hashed_min, 1 << form.hash_bits)
             keys = reader.keys_added_since(database.id, position * ROW_ID_STEP, 2 * ROW_ID_STEP)
-            return min((it for it in keys if form.hash_of(user, it) == hashed), default=None)
+            return min((key for key in keys if form.hash_of(user, key) == hashed), default=None)
         row_id = (cursor >> CHECKSUM_BITS) - 1
         key = reader.key_of_row(row_id)
         if key is None:

@@ -84,7 +84,9 @@ class RemoteSubscribers:
         if not (counts := self._counts.get(channel)):
             return 0
         return sum(
-            it for node, it in counts.items() if self._is_alive(node) and (nodes is None or node in nodes)
+            count
+            for node, count in counts.items()
+            if self._is_alive(node) and (nodes is None or node in nodes)
         )
 
     def subscribed_names(self, kind: str) -> Iterable[bytes]:

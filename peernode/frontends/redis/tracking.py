@@ -54,7 +54,7 @@ class TrackingMode:
 
     @property
     def size(self) -> int:
-        return sum(ENTRY_BYTES + len(it) for it in self.prefixes)
+        return sum(ENTRY_BYTES + len(prefix) for prefix in self.prefixes)
 
     @property
     def tracks_reads(self) -> bool:
@@ -174,7 +174,9 @@ class ClientTracking:
         seqs, writer = self._noloop_writes.pop(full_key, ((), None))
         excluded = writer if entry.seq in seqs and entry.node == self._context.api.node.node_id else None
         readers = self._take_readers(full_key)
-        self._invalidate({it: user for it, user in readers.items() if it is not excluded}, entry.key)
+        self._invalidate(
+            {client: user for client, user in readers.items() if client is not excluded}, entry.key
+        )
         for session, prefix in self._prefixes.matching(entry.key):
             if session is not excluded and session.may_read(database, entry.key):
                 self._broadcasts.setdefault(session, {}).setdefault(prefix, {})[entry.key] = None

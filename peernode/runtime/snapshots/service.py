@@ -34,8 +34,8 @@ class SnapshotService:
 
     def progress(self) -> tuple[int, int]:
         """Return the bytes (done, remaining) of the snapshots that are being fetched. The second is an estimate."""
-        shards = (it.components for it in self._components.sharding.replicas.replicas.values())
-        counts = [it.sync_receiver.snapshot_bytes for it in (self._components, *shards)]
+        shards = (replica.components for replica in self._components.sharding.replicas.replicas.values())
+        counts = [store.sync_receiver.snapshot_bytes for store in (self._components, *shards)]
         return sum(done for done, _ in counts), sum(remaining for _, remaining in counts)
 
     async def fetch(self, effect: FetchBlock) -> None:

@@ -39,15 +39,18 @@ BY_KEY = Index(bool, attrgetter("key"))
 BY_DOT = Index(bool, attrgetter("node", "lineage", "seq", "key"))
 BY_EXPIRY = Index(attrgetter("expires_ms"), attrgetter("expires_ms", "key"))
 PRESENT = Index(
-    lambda it: (it.value is not None or it.is_versioned) and it.expires_ms != DELETED_MS, attrgetter("key")
+    lambda entry: (entry.value is not None or entry.is_versioned) and entry.expires_ms != DELETED_MS,
+    attrgetter("key"),
 )
 MEMBERS = Index(
-    lambda it: it.value is not None,
-    lambda it: (it.key[:GROUP_BYTES], (it.value or b"")[:POSITION_BYTES], it.key),
+    lambda entry: entry.value is not None,
+    lambda entry: (entry.key[:GROUP_BYTES], (entry.value or b"")[:POSITION_BYTES], entry.key),
 )
 TOMBSTONES = Index(
-    lambda it: it.value is None or (it.refreshes >= COUNTER_REFRESHES_MIN and it.expires_ms <= TIME_MS_MAX),
-    lambda it: (max(timestamp_ms(it.hlc), it.expires_ms), it.key),
+    lambda entry: (
+        entry.value is None or (entry.refreshes >= COUNTER_REFRESHES_MIN and entry.expires_ms <= TIME_MS_MAX)
+    ),
+    lambda entry: (max(timestamp_ms(entry.hlc), entry.expires_ms), entry.key),
 )
 
 
@@ -73,7 +76,7 @@ class SortedEntries:
         (includes, position), positions = self._index, self._positions
         changed, self.changed = self.changed, {}
         entries = filter(None, self._progress.track(changed.values(), KEYS_PER_REPORT))
-        current = {it.key: position(it) for it in filter(includes, entries)}
+        current = {entry.key: position(entry) for entry in filter(includes, entries)}
         self._remove([key for key in changed.keys() & positions.keys() if positions[key] != current.get(key)])
         added = [key for key in current if key not in positions]
         positions |= current

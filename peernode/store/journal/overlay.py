@@ -99,7 +99,7 @@ class Overlay:
 
     def of_keyspace(self, keyspace: int) -> KeyspaceChanges:
         """Return a copy of the current journaled entries of a keyspace."""
-        return {key: it for rows in reversed(self.rows.get(keyspace, ())) for key, it in rows.items()}
+        return {key: entry for rows in reversed(self.rows.get(keyspace, ())) for key, entry in rows.items()}
 
     def select(
         self,
@@ -112,10 +112,10 @@ class Overlay:
     ) -> Iterator[Entry]:
         """Yield the current journaled entries with low <= position < high, of one keyspace or of all."""
         ranges = [
-            layer.sorted_entries(it, index).between(low, high, descending=descending)
+            layer.sorted_entries(keyspace_id, index).between(low, high, descending=descending)
             for layer in self.layers
-            for it in (layer.changes.entries if keyspace is None else (keyspace,))
-            if it in layer.changes.entries
+            for keyspace_id in (layer.changes.entries if keyspace is None else (keyspace,))
+            if keyspace_id in layer.changes.entries
         ]
         entries = (
             ranges[0] if len(ranges) == 1 else heapq.merge(*ranges, key=index.position, reverse=descending)
@@ -125,7 +125,7 @@ class Overlay:
     def entries_after(self, full_key: FullKey) -> Iterator[Entry]:
         """Yield the current journaled entries after `full_key`, in (keyspace, key) order."""
         first, after = full_key
-        for keyspace in sorted(it for it in self.rows if it >= first):
+        for keyspace in sorted(keyspace_id for keyspace_id in self.rows if keyspace_id >= first):
             yield from self.select(BY_KEY, keyspace, after + b"\0" if keyspace == first else b"")
 
     def skips(self, keyspace: int, key: bytes) -> bool:

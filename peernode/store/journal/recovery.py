@@ -40,11 +40,19 @@ class Recovery:
         journal_id = _read_meta(connection, JOURNAL_ID_META_KEY)
         stored = int.from_bytes(_read_meta(connection, COMMITS_META_KEY) or b"")
         self.has_invalid_tail = False
-        found = [it for path in journal_paths(database) for it in self._read(path, journal_id)]
+        found = [record for path in journal_paths(database) for record in self._read(path, journal_id)]
         accepts_any = may_lack_id and journal_id is None
-        records = {it.number: it for it in found if accepts_any or it.journal_id == journal_id}
+        records = {
+            record.number: record for record in found if accepts_any or record.journal_id == journal_id
+        }
         if not stored:  # a rebuild has lost the number; replaying commits that the database has is harmless
-            stored = min((it.number for it in records.values() if it.journal_id == journal_id), default=1) - 1
+            stored = (
+                min(
+                    (record.number for record in records.values() if record.journal_id == journal_id),
+                    default=1,
+                )
+                - 1
+            )
         self.changes = Changes()
         self.last_commit = stored
         """The number of the last commit that is recovered."""
@@ -52,7 +60,7 @@ class Recovery:
             decode_into(self.changes, record)
             self.last_commit += 1
         self.replayed_count = self.last_commit - stored
-        self.last_seen_commit = max([stored, *(it.number for it in found)])
+        self.last_seen_commit = max([stored, *(record.number for record in found)])
         """The highest commit number in the database and in the valid records."""
 
     @property

@@ -117,7 +117,7 @@ class EntryCache:
         """Remove all entries of one store."""
         end = offset + (1 << KEYSPACE_BITS)
         for segment in (self._written, *self._segments):
-            for namespace in [it for it in segment.entries if offset <= it < end]:
+            for namespace in [position for position in segment.entries if offset <= position < end]:
                 segment.bytes_left += sum(map(_size, segment.entries.pop(namespace).values()))
 
     def clear(self) -> None:

@@ -76,8 +76,10 @@ class SharedReadState:
         self.connection = open_reader(path)
         self.cache = EntryCache(memory.entry_cache_bytes)
         self.filters = {
-            it: KeyFilter(self.connection, it, partial(self._journaled_keys, it), memory.key_filter_bytes)
-            for it in (ROOT_TABLES, SHARD_TABLES)
+            tables: KeyFilter(
+                self.connection, tables, partial(self._journaled_keys, tables), memory.key_filter_bytes
+            )
+            for tables in (ROOT_TABLES, SHARD_TABLES)
         }
         self.missing: set[tuple[int, bytes]] = set()
         """A negative cache of keys that were looked up and have no row, with their cache namespaces."""
@@ -89,8 +91,10 @@ class SharedReadState:
         self.progress = ProgressReporter()
 
     def _journaled_keys(self, tables: Tables) -> Iterator[bytes]:
-        overlays = (it for replica, it in self.overlays.items() if tables_of(replica) is tables)
-        return chain.from_iterable(rows for it in overlays for layers in it.rows.values() for rows in layers)
+        overlays = (overlay for replica, overlay in self.overlays.items() if tables_of(replica) is tables)
+        return chain.from_iterable(
+            rows for overlay in overlays for layers in overlay.rows.values() for rows in layers
+        )
 
 
 class TableReader:
@@ -119,7 +123,7 @@ class TableReader:
         """The keys of this store whose rows were found to be corrupt and have not been overwritten since."""
 
     def replicas(self) -> list[ReplicaRow]:
-        rows = {it.number: it for it in read_replicas(self._connection)} if self._replica == ROOT else {}
+        rows = {row.number: row for row in read_replicas(self._connection)} if self._replica == ROOT else {}
         for changes in self.overlay.changes:
             rows |= changes.replicas
         return [rows[number] for number in sorted(rows)]
@@ -151,7 +155,9 @@ class TableReader:
         entries = self._cache.get_many(namespace, keys)
         if all(entries):
             return entries
-        wanted = self._filter.may_hold([key for key, it in zip(keys, entries, strict=True) if it is None])
+        wanted = self._filter.may_hold(
+            [key for key, entry in zip(keys, entries, strict=True) if entry is None]
+        )
         found: KeyspaceChanges = {}
         for rows in reversed(self.overlay.rows.get(keyspace, ())):
             found |= {key: rows[key] for key in wanted if key in rows}
@@ -175,7 +181,7 @@ class TableReader:
         self._filter.record_miss()
 
     def may_hold(self, entries: Sequence[Entry]) -> set[bytes]:
-        return self._filter.may_hold([it.key for it in entries])
+        return self._filter.may_hold([entry.key for entry in entries])
 
     def scan(
         self, keyspace: int, prefix: bytes, after: bytes | None, corrupt: list[bytes] | None = None
@@ -192,9 +198,9 @@ class TableReader:
         where = f"{IS_PRESENT} AND {in_range} AND {is_wanted} ORDER BY key"
         rows = self._rows(where, (keyspace, *bounds, time_ms), "present")
         journaled = (
-            it
-            for count, it in enumerate(self.overlay.select(PRESENT, keyspace, *bounds), start=1)
-            if not 0 < it.expires_ms <= time_ms or count % SCAN_EXPIRED_SAMPLE == 0
+            entry
+            for count, entry in enumerate(self.overlay.select(PRESENT, keyspace, *bounds), start=1)
+            if not 0 < entry.expires_ms <= time_ms or count % SCAN_EXPIRED_SAMPLE == 0
         )
         return self._merge(rows, journaled, PRESENT.position, corrupt, samples_deleted=True)
 
@@ -212,7 +218,9 @@ class TableReader:
         dots = chain.from_iterable((self._origin_id(origin), head) for origin, head in heads.items())
         rows = self._rows(f"{in_range} AND ({is_wanted}) ORDER BY key", (keyspace, *bounds, *dots))
         journaled = (
-            it for it in self.overlay.select(BY_KEY, keyspace, *bounds) if is_in_sparse_scan(it, heads)
+            entry
+            for entry in self.overlay.select(BY_KEY, keyspace, *bounds)
+            if is_in_sparse_scan(entry, heads)
         )
         return self._merge(rows, journaled, BY_KEY.position, corrupt, samples_deleted=True)
 
@@ -241,7 +249,7 @@ class TableReader:
         for group in sorted(groups):
             low, high = (group, after + b"\0"), (group, up_to + b"\0")
             journaled = self.overlay.select(MEMBERS, MEMBERS_KEYSPACE, low, high, descending=descending)
-            live = (it for it in journaled if not 0 < it.expires_ms <= time_ms)
+            live = (entry for entry in journaled if not 0 < entry.expires_ms <= time_ms)
             rows = self._rows(where, (group, after, up_to, time_ms), "member")
             yield from self._merge(rows, live, MEMBERS.position, corrupt, descending=descending)
 
@@ -256,20 +264,30 @@ class TableReader:
         """
         with closing(self._execute(self._query(ENTRY_COLUMNS, AFTER_FULL_KEY), full_key)) as rows:
             journaled_keyspaces = self.overlay.rows
-            for it in interleave(rows, FULL_KEY_OF_ROW, self.overlay.entries_after(full_key), FULL_KEY):
-                if not isinstance(it, tuple):
-                    columns = it.seq, it.hlc, it.expires_ms, it.value, it.refreshes, it.source
-                    yield it, entry_checksum(it.keyspace, it.key, it.node, it.lineage, *columns)
-                elif it[0] not in journaled_keyspaces or not self.overlay.skips(it[0], it[1]):
-                    yield self._entry(it), it[6] ^ self._replica
+            for merged in interleave(rows, FULL_KEY_OF_ROW, self.overlay.entries_after(full_key), FULL_KEY):
+                if not isinstance(merged, tuple):
+                    columns = (
+                        merged.seq,
+                        merged.hlc,
+                        merged.expires_ms,
+                        merged.value,
+                        merged.refreshes,
+                        merged.source,
+                    )
+                    yield (
+                        merged,
+                        entry_checksum(merged.keyspace, merged.key, merged.node, merged.lineage, *columns),
+                    )
+                elif merged[0] not in journaled_keyspaces or not self.overlay.skips(merged[0], merged[1]):
+                    yield self._entry(merged), merged[6] ^ self._replica
 
     def full_keys_after(self, full_key: FullKey) -> Iterator[FullKey]:
         rows = self._execute(self._query("keyspace, key", AFTER_FULL_KEY), full_key)  # from the index alone
         merged = interleave(rows, FULL_KEY_OF_ROW, self.overlay.entries_after(full_key), FULL_KEY)
         return (
-            FULL_KEY(it) if isinstance(it, Entry) else it
-            for it in merged
-            if isinstance(it, Entry) or not self.overlay.skips(*it)
+            FULL_KEY(item) if isinstance(item, Entry) else item
+            for item in merged
+            if isinstance(item, Entry) or not self.overlay.skips(*item)
         )
 
     def by_origin(
@@ -291,13 +309,13 @@ class TableReader:
     def has_untraceable_rows(self) -> bool:
         # A rebuild gives such rows the origin id 0, which no origin has.
         rows = self._execute(self._query("keyspace, key", "origin = 0"), ())
-        return not all(self.overlay.skips(*it) for it in rows)
+        return not all(self.overlay.skips(*row) for row in rows)
 
     def max_seq(self, origin: Origin) -> int:
         return next(self._merged_seqs(origin, 0, descending=True), 0)
 
     def expiring(self, after_ms: int, until_ms: int) -> Iterator[Entry]:
-        return self._by_expiry(after_ms, until_ms, "value IS NOT NULL", lambda it: it.value is not None)
+        return self._by_expiry(after_ms, until_ms, "value IS NOT NULL", lambda entry: entry.value is not None)
 
     def purgeable_values(self, after_ms: int, until_ms: int) -> Iterator[Entry]:
         def is_purgeable(entry: Entry) -> bool:
@@ -317,7 +335,7 @@ class TableReader:
     def next_tombstone_keyspace(self, keyspace: int) -> int | None:
         where = f"{IS_TOMBSTONE} AND keyspace > ? ORDER BY keyspace LIMIT 1"
         stored = self._execute(self._query("keyspace", where, "marker"), (keyspace,)).fetchone() or ()
-        return _lowest(*stored, *(it for it in self.overlay.rows if it > keyspace))
+        return _lowest(*stored, *(keyspace_id for keyspace_id in self.overlay.rows if keyspace_id > keyspace))
 
     def tombstones(self, keyspace: int, from_ms: int, until_ms: int) -> Iterator[Entry]:
         if until_ms < from_ms:
@@ -357,7 +375,9 @@ class TableReader:
                 expiries[key] = entry.expires_ms
             else:
                 expiries.pop(key, None)
-        return len(expiries), sum(isinstance(it, int) and 0 < it <= TIME_MS_MAX for it in expiries.values())
+        return len(expiries), sum(
+            isinstance(expiry, int) and 0 < expiry <= TIME_MS_MAX for expiry in expiries.values()
+        )
 
     def row_id(self, keyspace: int, key: bytes) -> int:
         """Return a key's SQLite rowid, or 0 if the database lacks the key. Later writes do not change it."""
@@ -386,7 +406,9 @@ class TableReader:
     def sizes(self) -> tuple[int, int]:
         """Return (total bytes, bytes in use) of the database, including an estimate for the journaled keys."""
         total, used = sizes(self._connection)
-        used += sum(layer.estimated_bytes for it in self._shared.overlays.values() for layer in it.layers)
+        used += sum(
+            layer.estimated_bytes for overlay in self._shared.overlays.values() for layer in overlay.layers
+        )
         return max(total, used), used
 
     @contextmanager
@@ -407,10 +429,11 @@ class TableReader:
             for node, lineage, head, beyond, gone in rows
         }
         for changes in self.overlay.changes:
-            origins = (it.origin for rows in changes.entries.values() for it in rows.values() if it)
+            origins = (entry.origin for rows in changes.entries.values() for entry in rows.values() if entry)
             coverage |= {origin: NO_COVERAGE for origin in origins if origin not in coverage}
             coverage |= {
-                origin: Coverage(it.head, it.beyond, it.purged_seq) for origin, it in changes.heads.items()
+                origin: Coverage(row.head, row.beyond, row.purged_seq)
+                for origin, row in changes.heads.items()
             }
         return coverage
 
@@ -465,7 +488,7 @@ class TableReader:
         where = f"origin = ? AND seq > ? AND typeof(seq) = 'integer' ORDER BY seq {'DESC' * descending}"
         rows = self._execute(self._query("keyspace, key, seq", where), (self._origin_id(origin), after_seq))
         stored = (seq for keyspace, key, seq in rows if not self.overlay.skips(keyspace, key))
-        journaled = (it.seq for it in self._journaled_by(origin, after_seq, descending=descending))
+        journaled = (entry.seq for entry in self._journaled_by(origin, after_seq, descending=descending))
         with closing(rows):
             yield from heapq.merge(stored, journaled, reverse=descending)
 
@@ -515,7 +538,7 @@ class TableReader:
         overlay = self.overlay
         skipped = 0
         merged = interleave(
-            rows, lambda it: position(_unverified(it)), journaled, position, descending=descending
+            rows, lambda row: position(_unverified(row)), journaled, position, descending=descending
         )
         try:
             for row in merged if overlay.rows else rows:
@@ -555,7 +578,7 @@ class TableReader:
         stores = [self] if self._replica == ROOT else self._shared.shards.values()
         if (
             full_key not in self.corrupt_keys
-            and sum(len(it.corrupt_keys) for it in stores) < CORRUPT_KEYS_MAX
+            and sum(len(reader.corrupt_keys) for reader in stores) < CORRUPT_KEYS_MAX
         ):
             if isinstance(full_key[0], int) and isinstance(full_key[1], bytes):
                 self.corrupt_keys.add(full_key)
@@ -580,7 +603,7 @@ def _unverified(row: Columns) -> Entry:
 
 
 def _lowest(*numbers: object) -> int | None:
-    return min((it for it in numbers if isinstance(it, int)), default=None)
+    return min((number for number in numbers if isinstance(number, int)), default=None)
 
 
 def _key_range(prefix: bytes, after: bytes | None) -> tuple[str, tuple[bytes, ...]]:

@@ -92,10 +92,17 @@ class SnapshotBlock(Payload, frozen=True):
         return block
 
     def plain_rows(self) -> RowBlock:
-        it = self.plain
-        origins = [(NodeId(node), lineage) for node, lineage in it.origins]
+        rows = self.plain
+        origins = [(NodeId(node), lineage) for node, lineage in rows.origins]
         return RowBlock(
-            self.position[0], origins, it.keys, it.values, it.origin_indexes, it.seqs, it.hlcs, it.checksums
+            self.position[0],
+            origins,
+            rows.keys,
+            rows.values,
+            rows.origin_indexes,
+            rows.seqs,
+            rows.hlcs,
+            rows.checksums,
         )
 
     def bucket_sums(self) -> list[int]:
@@ -113,13 +120,15 @@ class SnapshotBlock(Payload, frozen=True):
             yield from from_rows(origin, group.rows, next(refreshes, ()), next(sources, ()))
 
     def _has_valid_columns(self, after: FullKey) -> bool:
-        (keyspace, last_key), it = self.position, self.plain
-        keys = it.keys
-        if {len(it.values), *map(len, (it.origin_indexes, it.seqs, it.hlcs, it.checksums))} != {len(keys)}:
+        (keyspace, last_key), rows = self.position, self.plain
+        keys = rows.keys
+        if {len(rows.values), *map(len, (rows.origin_indexes, rows.seqs, rows.hlcs, rows.checksums))} != {
+            len(keys)
+        }:
             return False
         return not keys or (
             keyspace not in INTERNAL_KEYSPACES
-            and max(it.origin_indexes) < len(it.origins) <= len(keys) <= BLOCK_ROWS_MAX
+            and max(rows.origin_indexes) < len(rows.origins) <= len(keys) <= BLOCK_ROWS_MAX
             and (keyspace, keys[0]) > max(after, (keyspace, b""))
             and keys[-1] <= last_key
             and all(map(lt, keys, keys[1:]))
@@ -188,7 +197,8 @@ class BlockBuilder:
 
     def encode(self) -> bytes:
         sums = [
-            (bucket, (it % DIGEST_MODULUS).to_bytes(DIGEST_BYTES, "big")) for bucket, it in self._sums.items()
+            (bucket, (total % DIGEST_MODULUS).to_bytes(DIGEST_BYTES, "big"))
+            for bucket, total in self._sums.items()
         ]
         plain = msgspec.structs.replace(self._plain, origins=list(self._origin_indexes), bucket_sums=sums)
         others = group_by_origin(sorted(self._others, key=attrgetter("seq")))
@@ -198,12 +208,12 @@ class BlockBuilder:
 
     def _add_plain(self, entries: list[Entry]) -> None:
         plain, indexes, sums = self._plain, self._origin_indexes, self._sums
-        plain.keys.extend([it.key for it in entries])
-        plain.values.extend([it.value or b"" for it in entries])
+        plain.keys.extend([entry.key for entry in entries])
+        plain.values.extend([entry.value or b"" for entry in entries])
         plain.origin_indexes.extend(
-            [indexes.setdefault((it.node, it.lineage), len(indexes)) for it in entries]
+            [indexes.setdefault((entry.node, entry.lineage), len(indexes)) for entry in entries]
         )
-        plain.seqs.extend([it.seq for it in entries])
-        plain.hlcs.extend([it.hlc for it in entries])
+        plain.seqs.extend([entry.seq for entry in entries])
+        plain.hlcs.extend([entry.hlc for entry in entries])
         for entry in entries:
             sums[bucket_of(entry.key)] += hashes_of(entry)[0]

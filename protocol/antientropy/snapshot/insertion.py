@@ -26,7 +26,7 @@ def insert_rows(turn: Turn, replica: Replica, store: Store, rows: RowBlock, sums
     contested: list[Entry] = []
     if occupied := occupied_keys(replica, store, rows):
         is_new = [key not in occupied for key in rows.keys]
-        contested = [rows.entry_at(index) for index, it in enumerate(is_new) if not it]
+        contested = [rows.entry_at(index) for index, is_new_row in enumerate(is_new) if not is_new_row]
         if not any(is_new):
             return contested
         for entry in contested:
@@ -52,7 +52,11 @@ def occupied_keys(replica: Replica, store: Store, rows: RowBlock) -> set[bytes]:
     stored = [*islice(takewhile(last.__ge__, store.full_keys_after(first)), SYNC_SCANNED_MAX)]
     if len(stored) == SYNC_SCANNED_MAX:
         return set(rows.keys)
-    staged = [it for it in (*replica.staging.by_full_key, *replica.staging.dropped) if first <= it <= last]
+    staged = [
+        full_key
+        for full_key in (*replica.staging.by_full_key, *replica.staging.dropped)
+        if first <= full_key <= last
+    ]
     if replica.newest_or_damage(first) is not None:
         stored.append(first)
     return {key for _, key in stored + staged}
@@ -76,6 +80,8 @@ def _highest_seqs(rows: RowBlock) -> list[int]:
 
 
 def _select(rows: RowBlock, is_kept: list[bool]) -> RowBlock:
-    numbers = ([*compress(it, is_kept)] for it in (rows.origin_indexes, rows.seqs, rows.hlcs, rows.checksums))
+    numbers = (
+        [*compress(column, is_kept)] for column in (rows.origin_indexes, rows.seqs, rows.hlcs, rows.checksums)
+    )
     keys, values = [*compress(rows.keys, is_kept)], [*compress(rows.values, is_kept)]
     return RowBlock(rows.keyspace, rows.origins, keys, values, *numbers)

@@ -111,12 +111,16 @@ class GroupRead:
     def newest(self, index: int) -> tuple[VersionedValue, bool]:
         """Return the version of the key at `index` that the responses show, and whether it is still disputed."""
         responses = self.responses.values()
-        timestamp, value = max((it.values[index] for it in responses), key=_timestamp_of)
+        timestamp, value = max((response.values[index] for response in responses), key=_timestamp_of)
         if value is not None or not is_floor(timestamp):
             return VersionedValue(timestamp, value), False
-        holders = [it for it in responses if it.values[index][1] is not None]
-        if len(holders) >= majority(len(self.voters)) or any(it.reached_floor >= timestamp for it in holders):
-            return VersionedValue(*max((it.values[index] for it in holders), key=_timestamp_of)), False
+        holders = [response for response in responses if response.values[index][1] is not None]
+        if len(holders) >= majority(len(self.voters)) or any(
+            response.reached_floor >= timestamp for response in holders
+        ):
+            return VersionedValue(
+                *max((response.values[index] for response in holders), key=_timestamp_of)
+            ), False
         return VersionedValue(timestamp, None), bool(holders)
 
 
@@ -142,7 +146,7 @@ class PendingQuorumRead:
         if (
             size > self.bytes_left
             and full_key in self.checks
-            and all(it.holds(versioned) for it in self.checks[full_key])
+            and all(check.holds(versioned) for check in self.checks[full_key])
         ):
             self.passed_timestamps[full_key] = versioned.timestamp
         else:
@@ -243,7 +247,9 @@ class QuorumReader:
         group_read.responses[sender] = step
         if len(group_read.responses) < majority(len(group_read.voters)):
             return
-        lacking = {voter: it for voter, it in group_read.responses.items() if it.lacks_deletes}
+        lacking = {
+            voter: response for voter, response in group_read.responses.items() if response.lacks_deletes
+        }
         if lacking.keys() <= group_read.earlier.keys():
             self._complete_group_read(turn, group_read)
         else:

@@ -84,14 +84,23 @@ class AutoReplace:
     def _find_groups(self) -> None:
         voter_sets = self._voter_sets
         self._version, self._members = voter_sets.version, None
-        groups = {(it.id, voter_sets.epoch(it.id)): it for it in self._keyspaces.all() if it.voters}
-        self._active_groups = {group: it for group, it in groups.items() if voter_sets.is_active_voter(group)}
+        groups = {
+            (definition.id, voter_sets.epoch(definition.id)): definition
+            for definition in self._keyspaces.all()
+            if definition.voters
+        }
+        self._active_groups = {
+            group: definition for group, definition in groups.items() if voter_sets.is_active_voter(group)
+        }
         self._voters = {node for group in groups for node in voter_sets.voters(group)}
         self._fellows = sorted(
-            {node for it in self._active_groups for node in voter_sets.voters(it)} - {self._me}
+            {node for voter_group in self._active_groups for node in voter_sets.voters(voter_group)}
+            - {self._me}
         )
         self._replace_at_s = {
-            it: due_s for it, due_s in self._replace_at_s.items() if it in self._active_groups
+            voter_group: due_s
+            for voter_group, due_s in self._replace_at_s.items()
+            if voter_group in self._active_groups
         }
 
     def _have_members_changed(self, now_s: float) -> bool:
@@ -105,7 +114,9 @@ class AutoReplace:
 
     def _lost_voters(self, now_s: float) -> set[NodeId]:
         return {
-            it for it, since_s in self._gone_since_s.items() if now_s >= since_s + self._config.voter_lost_s
+            node
+            for node, since_s in self._gone_since_s.items()
+            if now_s >= since_s + self._config.voter_lost_s
         }
 
     def _track_gone_voters(self, voters: set[NodeId], now_s: float) -> None:
@@ -146,22 +157,22 @@ class AutoReplace:
         Only keyspaces in which this node votes, and whose voters were chosen automatically, are included.
         """
         eligible = {
-            it.voter.node: it
-            for it in self._membership.voter_candidates()
-            if it.is_willing and not it.ineligible_reason and it.voter.node != self._me
+            candidate.voter.node: candidate
+            for candidate in self._membership.voter_candidates()
+            if candidate.is_willing and not candidate.ineligible_reason and candidate.voter.node != self._me
         }
         replacements: dict[str, list[NodeId]] = {}
         for definition in self._keyspaces.all():
             voter_group = (definition.id, self._voter_sets.epoch(definition.id))
             if (
-                any(not it.is_witness for it in eligible.values())
+                any(not candidate.is_witness for candidate in eligible.values())
                 and definition.voters
                 and self._voter_sets.is_active_voter(voter_group)
                 and self._is_automatic(voter_group, definition)
             ):
                 replacements[definition.name] = [
-                    it.node
-                    for it in voters_after_leave(self._voter_sets.configured_voters(voter_group), eligible)
+                    voter.node
+                    for voter in voters_after_leave(self._voter_sets.configured_voters(voter_group), eligible)
                 ]
         return replacements
 
@@ -197,7 +208,7 @@ def desired_voters(
         spare = sorted(voter for node, voter in eligible.items() if node not in current_nodes)
         size = max(len(current), AUTOMATIC_VOTER_COUNT)
         ranked = [as_candidate(voter, candidates) for voter in staying + spare]
-        selected = [it.voter for it in prefer_full_members(ranked, size)]
+        selected = [candidate.voter for candidate in prefer_full_members(ranked, size)]
         if len(selected) == size:
             voters = selected
     return tuple(sorted(voters))
@@ -214,9 +225,12 @@ def voters_after_leave(current: Voters, eligible: Mapping[NodeId, VoterCandidate
     The number of voters stays odd, because an even number needs as large a quorum as the next odd number.
     """
     staying = [eligible[voter.node] for voter in current if voter.node in eligible]
-    ranked = staying + sorted((it for it in eligible.values() if it not in staying), key=lambda it: it.voter)
+    ranked = staying + sorted(
+        (candidate for candidate in eligible.values() if candidate not in staying),
+        key=lambda candidate: candidate.voter,
+    )
     size = next(size for size in range(len(current), 0, -2) if len(prefer_full_members(ranked, size)) == size)
-    return tuple(sorted(it.voter for it in prefer_full_members(ranked, size)))
+    return tuple(sorted(candidate.voter for candidate in prefer_full_members(ranked, size)))
 
 
 def ignore_outcome(_: Outcome) -> None:

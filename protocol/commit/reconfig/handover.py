@@ -28,8 +28,12 @@ class Handover:
     def blockers(self, voter_group: VoterGroup, now_s: float) -> list[str]:
         """Return the names of the voters that have to be upgraded before the group's voters can be changed."""
         voters = self._voter_sets.voters(voter_group)
-        reachable = {it for it in voters if it == self._me or self._membership.has_live_link(it, now_s)}
+        reachable = {
+            voter for voter in voters if voter == self._me or self._membership.has_live_link(voter, now_s)
+        }
         members = filter(None, map(self._membership.table.members.get, reachable - {self._me}))
-        older = sorted(it.record.name for it in members if it.record.protocol_max < STRANDED_HANDOVER_SINCE)
+        older = sorted(
+            member.record.name for member in members if member.record.protocol_max < STRANDED_HANDOVER_SINCE
+        )
         is_needed = len(reachable) - len(older) < majority(len(voters))
         return older if older and is_needed and self._store.has_too_many_beyond_heads(voter_group[0]) else []

@@ -259,8 +259,10 @@ class StateTransferManager:
             voter for voter, heads in reported_heads.items() if self._committed_store.covers(heads)
         }
         sources = [transfer.sources[voter] for voter in caught_up_with]
-        has_deletes = any(it.has_all_deletes for it in sources) or not any(it.lacks_deletes for it in sources)
-        if has_deletes and any(it.is_active for it in sources):
+        has_deletes = any(source.has_all_deletes for source in sources) or not any(
+            source.lacks_deletes for source in sources
+        )
+        if has_deletes and any(source.is_active for source in sources):
             return True
         if not self._voter_config.is_forced(voter_group):
             return has_deletes and len(caught_up_with.intersection(transfer.old_voters)) >= majority(

@@ -65,7 +65,7 @@ class BlobRules(Component):
 
     def data_peers(self) -> list[NodeId]:
         """Return the other members that have not left and are not witnesses."""
-        return sorted(it for it in self._root.cluster.remaining_peers() if not self.is_witness(it))
+        return sorted(node for node in self._root.cluster.remaining_peers() if not self.is_witness(node))
 
     def label_of(self, node: NodeId) -> str:
         return self._root.cluster.label_of(node)
@@ -76,7 +76,9 @@ class BlobRules(Component):
         Witnesses are a minority of the voters, so the full voters can always form the required majority.
         """
         voter_sets, me = self._transactions.voter_sets, self._root.replica.origin[0]
-        voters = [it.node for it in voter_sets.configured_voters((keyspace, voter_sets.epoch(keyspace)))]
+        voters = [
+            voter.node for voter in voter_sets.configured_voters((keyspace, voter_sets.epoch(keyspace)))
+        ]
         if not voters:
             return self.data_peers() if acks else [], acks
         others = [node for node in voters if node != me and not self.is_witness(node)]

@@ -71,7 +71,7 @@ class StopCheck:
             verdict.reasons.append(
                 "this node awaits its first sync, and may not know all keyspaces and shards"
             )
-        if cut_off := [it for it in survey.paths if survey.without_other_relay(it)]:
+        if cut_off := [node for node in survey.paths if survey.without_other_relay(node)]:
             names = short_list(sorted(map(self._label_of, cut_off)))
             verdict.warnings.append(
                 f"{names} would lose their paths to each other, and any majority or shard that needs them, "
@@ -87,16 +87,16 @@ class StopCheck:
     def leave_refusal(self, own: OwnReports, survey: Survey) -> RequestError | None:
         """Return why the root store keeps this node from leaving. The last member may leave, and keeps its data."""
         cluster, report = self._root.cluster, own.get(ROOT_STORE)
-        remaining = [it for it in cluster.data_peers() if not cluster.has_left(it)]
+        remaining = [node for node in cluster.data_peers() if not cluster.has_left(node)]
         if report is None or not remaining:
             return None
         others = self._others(survey, ROOT_STORE)
         # A silent member may have lost its disk. Its last word counts only so that the last survivor can leave.
         is_survivor = not any(
-            self._membership.table.members[it].state is MemberState.ALIVE for it in remaining
+            self._membership.table.members[node].state is MemberState.ALIVE for node in remaining
         )
         known = others or (self._last_known(remaining) if is_survivor else {})
-        complete = [it for it in known.values() if it.completeness is not Completeness.FILLING]
+        complete = [report for report in known.values() if report.completeness is not Completeness.FILLING]
         if not complete and report.completeness is not Completeness.FILLING:
             problem = "no other member is known to have a complete copy of the data"
         elif not self._are_held(self._root, report, known.values()):
@@ -136,7 +136,9 @@ class StopCheck:
                 obstacles[obstacle].append(index)
             else:
                 unreplicated.append(index)
-        verdict.reasons.extend(f"{shards_text(definition.name, it)} {text}" for text, it in obstacles.items())
+        verdict.reasons.extend(
+            f"{shards_text(definition.name, shards)} {text}" for text, shards in obstacles.items()
+        )
         if unreplicated:
             shards = shards_text(definition.name, unreplicated)
             verdict.warnings.append(f"{shards} would be unavailable, because only one replica is assigned")
@@ -154,9 +156,9 @@ class StopCheck:
         is_serving = report is not None and report.completeness is not Completeness.FILLING
         # Without a copy of its own, this node takes nothing away from one that is merely behind.
         worst = Completeness.CURRENT if is_serving else Completeness.COPIED
-        if not any(it.completeness <= worst for it in others.values()):
+        if not any(other.completeness <= worst for other in others.values()):
             return f"would have no {'current' if is_serving else 'complete'} copy ({self._describe(holders, others)})"
-        intact = [it for it in others.values() if it.completeness <= Completeness.BEHIND]
+        intact = [other for other in others.values() if other.completeness <= Completeness.BEHIND]
         needs_holder = is_serving or store == ROOT_STORE  # a filling root store accepts writes
         if (
             report is not None
@@ -170,9 +172,11 @@ class StopCheck:
     def _routing_obstacle(self, shard: ShardId, survey: Survey) -> str:
         """Return, as a predicate, which members reach no replica of a shard but the one on this node."""
         serving = [
-            node for node, it in survey.of(shard).items() if it.completeness is not Completeness.FILLING
+            node
+            for node, report in survey.of(shard).items()
+            if report.completeness is not Completeness.FILLING
         ]
-        cut_off = [it for it in self._needing_me(survey, serving, 1) if it in survey.of(ROOT_STORE)]
+        cut_off = [node for node in self._needing_me(survey, serving, 1) if node in survey.of(ROOT_STORE)]
         return f"would be unavailable on {self._cut_off_text(cut_off, 'another replica')}" if cut_off else ""
 
     def _needing_me(self, survey: Survey, servers: Collection[NodeId], needed: int) -> list[NodeId]:
@@ -188,9 +192,9 @@ class StopCheck:
     def _has_other_relay(self, survey: Survey) -> bool:
         """Return whether another member relays, or may do so once it is back. If not, waiting would not help."""
         members = self._membership.table.members
-        absent = (members[it].record for it in survey.unreached if it in members)
-        return any(it.relays for it in survey.paths.values()) or any(
-            not (it.is_behind_nat or it.departed) for it in absent
+        absent = (members[node].record for node in survey.unreached if node in members)
+        return any(paths.relays for paths in survey.paths.values()) or any(
+            not (record.is_behind_nat or record.departed) for record in absent
         )
 
     def _cut_off_text(self, members: Iterable[NodeId], target: str) -> str:
@@ -198,20 +202,20 @@ class StopCheck:
 
     def _check_voters(self, verdict: StopVerdict, definition: KeyspaceDefinition, survey: Survey) -> None:
         voters = self._voter_sets.configured_voters((definition.id, self._voter_sets.epoch(definition.id)))
-        others = [it for it in voters if it.node != self._map.me]
+        others = [voter for voter in voters if voter.node != self._map.me]
         able = [
-            it
-            for it in others
-            if it.node in survey.voters and self._membership.store_id_of(it.node) == it.store
+            other
+            for other in others
+            if other.node in survey.voters and self._membership.store_id_of(other.node) == other.store
         ]
         text = f"the keyspace {definition.name} would have no majority of its voters"
         majority = len(voters) // 2 + 1
         if len(able) >= majority:
-            voting = [it.node for it in voters if it in able or it.node == self._map.me]
+            voting = [voter.node for voter in voters if voter in able or voter.node == self._map.me]
             if cut_off := self._needing_me(survey, voting, majority):
                 verdict.reasons.append(f"{text} on {self._cut_off_text(cut_off, 'enough of the others')}")
         elif len(voters) >= 3:
-            unable = sorted(self._describe_voter(it, survey) for it in others if it not in able)
+            unable = sorted(self._describe_voter(other, survey) for other in others if other not in able)
             verdict.reasons.append(f"{text} ({short_list(unable)})")
         elif voters:
             verdict.warnings.append(f"{text}, because it has only {len(voters)}")
@@ -238,14 +242,17 @@ class StopCheck:
 
     def _are_held(self, store: StoreComponents, own: StoreReport, others: Iterable[StoreReport]) -> bool:
         """Return whether each write that `own` covers is covered by one of `others`."""
-        checkpoints, vectors = store.replica.versions.checkpoints, [as_vector(it.heads) for it in others]
+        checkpoints, vectors = (
+            store.replica.versions.checkpoints,
+            [as_vector(other.heads) for other in others],
+        )
         return all(
             any(checkpoints.head_in(vector, origin) >= head for vector in vectors)
             for origin, head in checkpoints.expand(as_vector(own.heads)).items()
         )
 
     def _others(self, survey: Survey, store: StoreId) -> dict[NodeId, StoreReport]:
-        return {node: it for node, it in survey.of(store).items() if node != self._map.me}
+        return {node: report for node, report in survey.of(store).items() if node != self._map.me}
 
     def _describe(self, members: Iterable[NodeId], reports: Mapping[NodeId, StoreReport]) -> str:
         def describe(node: NodeId) -> str:
@@ -254,6 +261,6 @@ class StopCheck:
             return STATE_TEXTS[report.completeness] if report.completeness else "has yet to receive them"
 
         return (
-            short_list(sorted(f"{self._label_of(it)} {describe(it)}" for it in members))
+            short_list(sorted(f"{self._label_of(member)} {describe(member)}" for member in members))
             or "no member has one"
         )

@@ -84,11 +84,11 @@ class Survey(Outcome, frozen=True):
         own = self.paths[node]
         # For each relay that this member has a link to, the members that the relay has no link to.
         gaps = [
-            it.unlinked | it.relayed
-            for relay, it in self.paths.items()
-            if it.relays and relay not in own.unlinked | own.relayed and node not in it.unlinked
+            paths.unlinked | paths.relayed
+            for relay, paths in self.paths.items()
+            if paths.relays and relay not in own.unlinked | own.relayed and node not in paths.unlinked
         ]
-        return {peer for peer in own.relayed - own.unlinked if all(peer in it for it in gaps)}
+        return {peer for peer in own.relayed - own.unlinked if all(peer in lacking for lacking in gaps)}
 
 
 class Surveyor(Component):
@@ -124,15 +124,18 @@ class Surveyor(Component):
         if self._root.config.is_witness:
             return {}
         stores = {ROOT_STORE: (self._root, self._root.completeness.state)}
-        stores |= {shard: (it.components, it.completeness) for shard, it in self._local.replicas.items()}
+        stores |= {
+            shard: (replica.components, replica.completeness)
+            for shard, replica in self._local.replicas.items()
+        }
         reports = {}
         for store, (components, state) in stores.items():
             versions = components.replica.versions
             is_checkpointed = versions.checkpoints.is_checkpointed
             heads = {
-                it: head
-                for it, head in versions.staged_heads().items()
-                if head and not is_checkpointed(it, head)
+                origin: head
+                for origin, head in versions.staged_heads().items()
+                if head and not is_checkpointed(origin, head)
             }
             reports[store] = StoreReport(store, state, as_truncated_heads(heads))
         return reports
@@ -169,7 +172,7 @@ class Surveyor(Component):
 
     def _begin(self, turn: Turn) -> None:
         self._requests, self._next_requests, self._number = self._next_requests, [], self._number + 1
-        self._checks_links = any(it.checks_links for it in self._requests)
+        self._checks_links = any(stores.checks_links for stores in self._requests)
         last_pull = self._root.sync_receiver.pulls.last_id
         self._result, self._parts = Survey(defaultdict(dict), [], set(), {}, last_pull), {}
         self._until_s = turn.now.mono_s + self._root.config.survey_s * (2 if self._checks_links else 1)
@@ -178,7 +181,9 @@ class Surveyor(Component):
 
     def _members_to_ask(self) -> Iterator[NodeId]:
         membership, keyspaces = self._membership, self._root.keyspaces
-        holders = {node for it in keyspaces.placed for node in self._map.directory.holdings.get(it, ())}
+        holders = {
+            node for keyspace in keyspaces.placed for node in self._map.directory.holdings.get(keyspace, ())
+        }
         for node, member in sorted(membership.table.members.items()):
             is_neighbor = membership.dialer.overlay.is_mesh or membership.dialer.active_link(node) is not None
             if is_neighbor or node in holders or member.state is not MemberState.ALIVE:
@@ -315,6 +320,6 @@ class Surveyor(Component):
         members = sorted(self._membership.table.members.items())
         return [
             node
-            for node, it in members
-            if it.state is not MemberState.LEFT and not self._membership.is_reachable(node, now_s)
+            for node, member in members
+            if member.state is not MemberState.LEFT and not self._membership.is_reachable(node, now_s)
         ]

@@ -106,9 +106,14 @@ class Claims:
 
         Linked peers are left out, because an unfinished sync with one of them already makes the store `behind`.
         """
-        stores = (self._root, *(it.components for it in self._local.replicas.values()))
-        receivers = (it.sync_receiver for it in stores)
-        senders = {node for it in receivers for node in it.half_syncs.marks if not it.peers.is_linked(node)}
+        stores = (self._root, *(replica.components for replica in self._local.replicas.values()))
+        receivers = (store.sync_receiver for store in stores)
+        senders = {
+            node
+            for receiver in receivers
+            for node in receiver.half_syncs.marks
+            if not receiver.peers.is_linked(node)
+        }
         return sorted(map(self._label_of, senders))
 
     def _replica_problems(self, state: Completeness) -> list[str]:
@@ -152,7 +157,7 @@ class Claims:
         problems = self.unready_reasons() + self.own_problems()
         if self._root.gaps.has_unoffered:
             problems.append("this node has not yet passed on the writes that it holds beyond a gap")
-        unreached = [it for it in self.unreached_members(survey) if not self._root.cluster.has_left(it)]
+        unreached = [node for node in self.unreached_members(survey) if not self._root.cluster.has_left(node)]
         if unreached:
             problems.append(
                 f"no report from {short_list(map(self._label_of, unreached))}, which may have other writes"
@@ -163,7 +168,7 @@ class Claims:
                 problems.append(f"{self._label_of(node)} {STATE_TEXTS[report.completeness]}")
             elif node != self._map.me and (lag.behind or lag.ahead) and not self._root.config.is_witness:
                 problems.append(f"{self._label_of(node)} and this node have not yet exchanged all writes")
-        differing = [it for it in self._shards() if not self._is_shard_in_sync(survey, it)]
+        differing = [shard for shard in self._shards() if not self._is_shard_in_sync(survey, shard)]
         return problems + [
             f"the replicas of {shards_text(name, shards)} are not known to hold the same writes"
             for name, shards in self._by_keyspace(differing)
@@ -171,13 +176,13 @@ class Claims:
 
     def _is_shard_in_sync(self, survey: Survey, shard: ShardId) -> bool:
         # A member that was stopped keeps its assignment, and misses writes until it is back or is replaced.
-        holders = (it for it in self._map.holders(shard) if not self._root.cluster.has_left(it))
+        holders = (holder for holder in self._map.holders(shard) if not self._root.cluster.has_left(holder))
         reports, expected = survey.of(shard), {*self._map.assigned(shard), *holders}
-        vectors = {frozenset(head for head in it.heads if head[2]) for it in reports.values()}
+        vectors = {frozenset(head for head in report.heads if head[2]) for report in reports.values()}
         return (
             bool(reports)
             and expected <= reports.keys()
-            and not any(it.completeness for it in reports.values())
+            and not any(report.completeness for report in reports.values())
             and len(vectors) <= 1
             and not self._map.disconnected(shard)
             and self._has_stored(shard, reports.get(self._map.me))
@@ -195,7 +200,9 @@ class Claims:
     def unreached_members(self, survey: Survey) -> list[NodeId]:
         """Return the members that store keys and have not answered, ordered by name."""
         listed = (
-            it for it in survey.unreached if it in self._members and not self._members[it].record.witness
+            node
+            for node in survey.unreached
+            if node in self._members and not self._members[node].record.witness
         )
         return sorted(listed, key=self._label_of)
 
@@ -206,7 +213,7 @@ class Claims:
         This node lists the keys that are affected as lost.
         """
         head_of, sync = self._root.replica.versions.checkpoints.head_of, self._root.sync_receiver
-        drained = {it for it in sync.pulls.damaged if sync.peers.compared.get(it, 0) > survey.last_pull}
+        drained = {node for node in sync.pulls.damaged if sync.peers.compared.get(node, 0) > survey.last_pull}
         return [
             node
             for node, report in survey.of(ROOT_STORE).items()
@@ -218,7 +225,9 @@ class Claims:
     def heads_to_read(self, survey: Survey, shard: ShardId) -> list[Head]:
         """Return the version vector that a replica must reach to hold all writes that were reported for a shard."""
         reports = survey.of(shard).values()
-        return join_heads(*(it.heads for it in reports if it.completeness is not Completeness.FILLING))
+        return join_heads(
+            *(report.heads for report in reports if report.completeness is not Completeness.FILLING)
+        )
 
     # Removing a member
 
@@ -226,10 +235,13 @@ class Claims:
         """Describe the shards of which no other member has a complete replica."""
 
         def is_only_copy(shard: ShardId) -> bool:
-            holders = {it for it, state in self._map.holders(shard).items() if state >= Holding.READY}
+            holders = {other for other, state in self._map.holders(shard).items() if state >= Holding.READY}
             return holders == {node} or (not holders and node in self._map.forgotten_holders(shard))
 
-        return [shards_text(name, it) for name, it in self._by_keyspace(filter(is_only_copy, self._shards()))]
+        return [
+            shards_text(name, numbers)
+            for name, numbers in self._by_keyspace(filter(is_only_copy, self._shards()))
+        ]
 
     def _shards(self) -> Iterator[ShardId]:
         for definition in self._root.keyspaces.sharded.values():

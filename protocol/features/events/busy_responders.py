@@ -43,7 +43,7 @@ class BusyResponders:
         """Yield, for each busy responder that has missed a request, its topic and since when it has been busy."""
         for activity in self._activities.values():
             ended = (
-                it for it, ends_s in activity.waiting.items() if activity.busy_since_s <= ends_s <= now_s
+                bid for bid, ends_s in activity.waiting.items() if activity.busy_since_s <= ends_s <= now_s
             )
             if (bid := next(ended, None)) is not None:
                 yield bid.topic, activity.busy_since_s
@@ -58,7 +58,11 @@ class BusyResponders:
     def on_message(self, responder: object, bid: Bid, now_s: float, *, is_asking: bool) -> None:
         """Record that a responder has asked for permission to start a request, or has answered one."""
         earlier = self._activities.get(responder, Activity()).waiting
-        waiting = {it: ends_s for it, ends_s in earlier.items() if it != bid and ends_s > now_s}
+        waiting = {
+            earlier_bid: ends_s
+            for earlier_bid, ends_s in earlier.items()
+            if earlier_bid != bid and ends_s > now_s
+        }
         self._activities[responder] = Activity(inf, is_asking, waiting)
 
     def on_decision(self, responder: object, now_s: float, *, is_granted: bool) -> None:

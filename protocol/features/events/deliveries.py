@@ -179,7 +179,9 @@ class Deliveries(Component):
                 outcome = OfferOutcome.NO_RESPONDER
         is_starting = requester != self._me[0] and turn.now.mono_s < self._started_s + STARTING_S
         given = self._bids.get(_id_of(event), ())
-        busy_ms = max((self.busy_responders.busy_ms(it, turn.now.mono_s) for it in given), default=0)
+        busy_ms = max(
+            (self.busy_responders.busy_ms(request, turn.now.mono_s) for request in given), default=0
+        )
         status = OfferStatus(
             offer.run, offer.seq, outcome, is_starting, OwnTags(self._cluster.node_tags()), busy_ms
         )
@@ -188,7 +190,7 @@ class Deliveries(Component):
     def on_unsubscribe(self, turn: Turn, responder: object) -> None:
         """Tell the requesters that a responder has disconnected with their requests unanswered."""
         self.busy_responders.forget(responder)
-        unanswered = [(key[0], it[responder]) for key, it in self._bids.items() if responder in it]
+        unanswered = [(key[0], bids[responder]) for key, bids in self._bids.items() if responder in bids]
         for requester, bid in unanswered:
             self._settle(turn, requester, bid)
             if bid.is_selected:
@@ -282,7 +284,9 @@ class Deliveries(Component):
 
     def _release(self, requester: NodeId, bid: Bid) -> None:
         request = (requester, bid.run, bid.seq, bid.is_selected)
-        if others := {key: it for key, it in self._bids.get(request, {}).items() if it != bid}:
+        if others := {
+            key: other_bid for key, other_bid in self._bids.get(request, {}).items() if other_bid != bid
+        }:
             self._bids[request] = others
         else:
             self._bids.pop(request, None)

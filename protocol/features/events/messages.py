@@ -35,7 +35,7 @@ class Carrier(Payload, frozen=True):
     def as_sent(self) -> object:
         sent = super().as_sent()
         fields = sent if isinstance(sent, tuple) else msgspec.structs.astuple(self)
-        return [it.as_sent() if isinstance(it, Payload) else it for it in fields]
+        return [field.as_sent() if isinstance(field, Payload) else field for field in fields]
 
 
 class OwnTags(Payload, frozen=True, omit_defaults=True):

@@ -266,7 +266,8 @@ class ReorderBuffer:
         ages_ms = [_age_ms(published_s, turn.now.mono_s) for published_s in times_s]
         next_index = index if index < replay_buffer.end else 0
         turn.send(
-            (link,), ReplayResponse(evicted_seqs, events, next_index, ages_ms, [it for it, _ in forgotten])
+            (link,),
+            ReplayResponse(evicted_seqs, events, next_index, ages_ms, [stream for stream, _ in forgotten]),
         )
 
     def on_replay_response(self, turn: Turn, link: LinkId, response: ReplayResponse) -> None:
@@ -299,7 +300,7 @@ class ReorderBuffer:
         if self._cluster.is_below(peer[0], OLD_RUNS_SINCE):
             named = {(NodeId(author), run) for author, run, _ in response.evicted_seqs} | by_stream.keys()
             self._replay_buffer.undated |= {
-                it for it in named if it in self._streams and it[0] != self._me[0]
+                stream for stream in named if stream in self._streams and stream[0] != self._me[0]
             }
         if response.next:
             self._request_replay(turn, link, response.next)

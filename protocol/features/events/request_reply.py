@@ -134,7 +134,9 @@ class RequestTracker:
 
     @property
     def deadline_s(self) -> float:
-        return min(it.deadline_s for it in self._collectors.values()) if self._collectors else inf
+        return (
+            min(collector.deadline_s for collector in self._collectors.values()) if self._collectors else inf
+        )
 
     @property
     def is_full(self) -> bool:

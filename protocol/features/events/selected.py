@@ -157,7 +157,7 @@ class SelectedRequests(Component):
 
     def _open(self, turn: Turn, request: RequestMembers) -> None:
         requests = [request, *(batch.request for batch in self._batches.values())]
-        is_full = sum(it.total * share_bytes(it.total) for it in requests) > NODE_REPLIES_BYTES_MAX
+        is_full = sum(other.total * share_bytes(other.total) for other in requests) > NODE_REPLIES_BYTES_MAX
         if error := check_event(request.topic, request.data) or (TOO_MANY_REQUESTS if is_full else None):
             turn.emit(Reply(request.ref, error))
             return
@@ -207,7 +207,7 @@ class SelectedRequests(Component):
                     self._courier.send(turn, node, offer)
         for member, leaves in leaves_by_member.items():
             self._courier.send(turn, member, LeafOffer(offer, leaves, share_bytes(batch.request.total)))
-        for node in sorted(unlinked, key=lambda it: (not self._cluster.is_alive(it), unlinked[it]))[
+        for node in sorted(unlinked, key=lambda node: (not self._cluster.is_alive(node), unlinked[node]))[
             :DIALS_MAX
         ]:
             self._cluster.demand_link(node, turn.now.mono_s)

@@ -26,8 +26,10 @@ def blobs_named(rows: list[Row]) -> list[BlobRef]:
 
     Those of superseded versions are included, because a later upload can make such a version live again.
     """
-    versions = siblings.KeyVersions(it.entry for it in rows if it.hidden_keyspace == SIBLINGS_KEYSPACE).all
-    values = [it.entry.value for it in versions] + [row.value for row in rows if not row.hidden_keyspace]
+    versions = siblings.KeyVersions(row.entry for row in rows if row.hidden_keyspace == SIBLINGS_KEYSPACE).all
+    values = [version.entry.value for version in versions] + [
+        row.value for row in rows if not row.hidden_keyspace
+    ]
     return [ref for value in values if (ref := reference_in(value)) is not None]
 
 
@@ -58,9 +60,9 @@ def without_superseded_blob(store: Store, owner: FullKey, entry: Entry) -> Entry
     if entry.keyspace != SIBLINGS_KEYSPACE or REF_MAGIC not in (entry.value or b""):
         return entry
     placeholder = siblings.user_entry_of_version(entry)
-    for it in siblings.KeyVersions(_version_rows(store, siblings.version_prefix(owner))).overwritten:
-        if placeholder is not None and entry.key.endswith(it.name):
-            fields = it.counter, it.seen, it.timestamp, it.original
+    for version in siblings.KeyVersions(_version_rows(store, siblings.version_prefix(owner))).overwritten:
+        if placeholder is not None and entry.key.endswith(version.name):
+            fields = version.counter, version.seen, version.timestamp, version.original
             return replace(entry, value=siblings.encode(placeholder.expires_ms, owner[1], None, *fields))
     return entry
 

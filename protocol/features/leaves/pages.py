@@ -51,7 +51,9 @@ class PageSummary(NamedTuple):
     valid_ms: range
 
     def suffices(self, heads: Mapping[Origin, int], time_ms: int) -> bool:
-        return time_ms in self.valid_ms and all(seq <= heads.get(it, 0) for it, seq in self.max_seqs.items())
+        return time_ms in self.valid_ms and all(
+            seq <= heads.get(origin, 0) for origin, seq in self.max_seqs.items()
+        )
 
 
 class Pages:
@@ -86,9 +88,9 @@ class Pages:
         rows = [(position, for_leaf(entry)) for position, entry in stored if entry is not None]
         compared = compared_rows(self._store, pull.keyspace, rows, is_sparse=is_sparse)
         damaged = [DamagedRow(position) for position, entry in stored if entry is None]
-        page = Page(until, digest_of((it for _, it in compared), time_ms), [], is_sparse, damaged)
+        page = Page(until, digest_of((entry for _, entry in compared), time_ms), [], is_sparse, damaged)
         self._remember(
-            pull.after, _summarize(page, [it for _, it in rows], heads if is_sparse else {}, time_ms)
+            pull.after, _summarize(page, [entry for _, entry in rows], heads if is_sparse else {}, time_ms)
         )
         wanted = [
             Row.of((pull.keyspace, position[0]), entry)
@@ -151,5 +153,5 @@ def _summarize(page: Page, entries: list[Entry], unread: Mapping[Origin, int], t
     for entry in entries:
         if entry.seq > max_seqs.get(origin := entry.origin, 0):
             max_seqs[origin] = entry.seq
-    expiry_ms = min((it.expires_ms for it in entries if it.expires_ms > time_ms), default=NEVER_MS)
+    expiry_ms = min((entry.expires_ms for entry in entries if entry.expires_ms > time_ms), default=NEVER_MS)
     return PageSummary(page, max_seqs, range(time_ms, expiry_ms))

@@ -38,7 +38,9 @@ class Ranges:
         for span in sorted({(granted.keyspace, granted.prefix) for granted in self.all}):
             if not is_within(span, self.spans[-1:]):
                 self.spans.append(span)
-        self.writable = [(it.keyspace, it.prefix) for it in self.all if it.level >= Level.WRITE]
+        self.writable = [
+            (key_range.keyspace, key_range.prefix) for key_range in self.all if key_range.level >= Level.WRITE
+        ]
 
     def may_read(self, full_key: FullKey) -> bool:
         return is_within(full_key, self.spans) and not is_local_key(full_key)
@@ -47,7 +49,7 @@ class Ranges:
         return is_within(full_key, self.writable) and not is_local_key(full_key)
 
     def definition(self, keyspace: int) -> KeyspaceDefinition:
-        granted = next(it for it in self.all if it.keyspace == keyspace)
+        granted = next(key_range for key_range in self.all if key_range.keyspace == keyspace)
         return KeyspaceDefinition(keyspace, granted.name, granted.policy)
 
 

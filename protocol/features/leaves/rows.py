@@ -40,7 +40,7 @@ def values_of(entry: Entry) -> list[bytes]:
 
     Any other entry yields one empty value.
     """
-    return [it.entry.value or b"" for it in KeyVersions([entry]).all] or [b""]
+    return [version.entry.value or b"" for version in KeyVersions([entry]).all] or [b""]
 
 
 def hidden_prefix(hidden_keyspace: int, entry: Entry) -> bytes:
@@ -84,12 +84,12 @@ def read_range(
     skipped, as in `Store.scan_sparse`.
     """
     keyspace, prefix = span
-    used = [it for it in HIDDEN_KEYSPACES if _has_any(store, it, keyspace)]
+    used = [hidden for hidden in HIDDEN_KEYSPACES if _has_any(store, hidden, keyspace)]
 
     def hidden_after(
         entry: Entry, first: int, start: bytes | None
     ) -> Iterator[tuple[Position, Entry | None]]:
-        for hidden in (it for it in used if it >= first):
+        for hidden in (keyspace_id for keyspace_id in used if keyspace_id >= first):
             rows = _scan(
                 store, hidden, hidden_prefix(hidden, entry), start if hidden == first else None, heads
             )
@@ -168,7 +168,7 @@ def stored_rows(store: Store, owner: FullKey) -> Iterator[Row]:
     """Yield all that a member stores of a user key. Raises `CorruptRow`."""
     if (entry := store.get(*owner)) is not None:
         yield Row.of(owner, for_leaf(entry))
-        yield from (Row.of(owner, it) for it in hidden_rows(store, entry))
+        yield from (Row.of(owner, hidden) for hidden in hidden_rows(store, entry))
 
 
 def content(entry: Entry) -> tuple[int, bytes, int, bytes | None, int, bool]:

@@ -275,7 +275,9 @@ class Primaries(Component):
         """
         if self._definitions_version != self._definitions.version:
             self._definitions_version = self._definitions.version
-            self._keyspaces = [it.id for it in self._definitions.all() if it.rules.has_primary]
+            self._keyspaces = [
+                definition.id for definition in self._definitions.all() if definition.rules.has_primary
+            ]
             self._poller.retain(self._keyspaces)
         is_open = bool(self._keyspaces) and self._write_gate.is_confirmed and self._write_gate.try_open(turn)
         if is_open:

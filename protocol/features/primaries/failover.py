@@ -123,7 +123,9 @@ class Failover:
             return
         voters = self._voter_sets.voters(voter_group)
         reachable = [voter for voter in voters if voter == me or self._membership.has_live_link(voter, now_s)]
-        metered = {it.voter.node for it in self._membership.voter_candidates() if it.is_metered}
+        metered = {
+            candidate.voter.node for candidate in self._membership.voter_candidates() if candidate.is_metered
+        }
         reachable.sort(key=metered.__contains__)
         since_s = self._lost_since_s.setdefault(keyspace, now_s)
         if len(reachable) < majority(
@@ -238,7 +240,7 @@ class Failover:
             voter_group,
             fence,
             self._committed_store.heads(),
-            [(it.key, it.hlc, it.value) for it in uncovered],
+            [(entry.key, entry.hlc, entry.value) for entry in uncovered],
         )
 
     def on_catch_up_request(self, turn: Turn, sender: NodeId, request: CatchUpRequest) -> None:

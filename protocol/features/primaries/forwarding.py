@@ -137,7 +137,11 @@ class WriteRouter:
 
     def waiting_keyspaces(self, since_s: float) -> set[int]:
         """Return the keyspaces of the writes that have been without a result since `since_s`."""
-        slow = (it.task for it in self._pending.values() if it.deadline_s - it.task.timeout_s <= since_s)
+        slow = (
+            write.task
+            for write in self._pending.values()
+            if write.deadline_s - write.task.timeout_s <= since_s
+        )
         return {keyspace for task in slow for keyspace, _ in task.full_keys}
 
     def write(self, turn: Turn, task: TxnTask, *, is_from_peer: bool = False) -> None:

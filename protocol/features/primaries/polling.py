@@ -180,7 +180,7 @@ class PrimaryPoller:
             self._leases.is_own(current) or self._membership.is_reachable(current.lease.node, now_s)
         ):
             now_s = -inf  # no response can be expected
-        elif all(it[1] != keyspace for it in self._measurements):
+        elif all(measurement[1] != keyspace for measurement in self._measurements):
             self._request(turn, keyspace, current)
         self._measurements.append((ref, keyspace, now_s))
 

@@ -35,7 +35,7 @@ class ValueEraser:
 
     def erase(self, turn: Turn, full_key: FullKey, policy_tag: int, versions: list[KeyVersion]) -> None:
         """Stage the rows of these superseded versions without their values."""
-        for version in (it for it in versions if it.entry.value is not None):
+        for version in (version for version in versions if version.entry.value is not None):
             row_key = (SIBLINGS_KEYSPACE, version_prefix(full_key) + version.name)
             row = self._replica.newest(row_key)
             if row and row.value is not None and not self._replica.retractions.is_retracted(row):
@@ -81,7 +81,7 @@ class ValueEraser:
 
     def _is_everywhere(self, version: KeyVersion) -> bool:
         entry = version.entry
-        peers = (it for it in self._cluster.remaining_peers() if not self._cluster.is_witness(it))
+        peers = (node for node in self._cluster.remaining_peers() if not self._cluster.is_witness(node))
         return self._replica.is_durable(entry) and all(
             self._peer_heads.head(peer, entry.origin) >= entry.seq for peer in peers
         )

@@ -208,7 +208,7 @@ class ConflictLog(Component, MergeObserver):
         if current.node == self._node_id:
             history += (LocalWrite(current.hlc, history[-1].seen_hlc if history else 0),)
         is_concurrent = entry.node != self._node_id and any(
-            it.seen_hlc < entry.hlc <= it.timestamp for it in history
+            write.seen_hlc < entry.hlc <= write.timestamp for write in history
         )
         if is_concurrent and entry.value != current.value:
             self._queue(entry)
@@ -308,7 +308,7 @@ class ConflictLog(Component, MergeObserver):
         conflicts: dict[int, dict[bytes, list[Entry]]] = {}
         logged = [entry for _, entry in self._rows(time_ms)]
         # Prefer the resurrection record: the entry's author may also have logged it as an ordinary conflict.
-        logged.sort(key=lambda it: isinstance(it, ResurrectedEntry))
+        logged.sort(key=lambda entry: isinstance(entry, ResurrectedEntry))
         by_version = {entry.version: entry for entry in logged}
         for entry in (by_version[version] for version in sorted(by_version)):
             if entry.key.startswith(prefix):

@@ -72,7 +72,7 @@ class DeadKeyPurger:
             tombstones = self._old_tombstones(keyspace, cutoff_ms, keys_max)
             if tombstones and not self._enable_gc(turn, keyspace):
                 return False
-            purged = [self._try_purge(turn, it, cutoff_ms) for it in tombstones]
+            purged = [self._try_purge(turn, tombstone, cutoff_ms) for tombstone in tombstones]
             if len(tombstones) == keys_max:  # more tombstones may share the millisecond of the last one
                 self._from_ms = dead_since_ms(tombstones[-1]) + (not any(purged))
                 return False
@@ -108,8 +108,8 @@ class DeadKeyPurger:
     def _enable_gc(self, turn: Turn, keyspace: int) -> bool:
         """Return whether GC is enabled for a keyspace and for version rows. If not, stage the flags."""
         missing = sorted({keyspace, SIBLINGS_KEYSPACE} - self._replica.horizons.gc_keyspaces)
-        for it in missing:
-            self._replica.put(turn, (SYSTEM_KEYSPACE, gc_flag_key(it)), b"", 0)
+        for keyspace_id in missing:
+            self._replica.put(turn, (SYSTEM_KEYSPACE, gc_flag_key(keyspace_id)), b"", 0)
         return not missing
 
     def _try_purge(self, turn: Turn, tombstone: Entry, cutoff_ms: int) -> bool:
@@ -125,9 +125,9 @@ class DeadKeyPurger:
         versions = KeyVersions(rows)
         if is_row:
             # The tombstone is what lets later writes leave the name out of their contexts.
-            if any(tombstone.key[ROW_PREFIX_BYTES:] in it.seen for it in versions.all):
+            if any(tombstone.key[ROW_PREFIX_BYTES:] in version.seen for version in versions.all):
                 return False
-        elif not self._delete_rows(turn, [it for it in rows if it.value is not None], versions, cutoff_ms):
+        elif not self._delete_rows(turn, [row for row in rows if row.value is not None], versions, cutoff_ms):
             return False
         replica.drop(turn, tombstone)
         replica.record_purged(turn, tombstone)
@@ -139,7 +139,7 @@ class DeadKeyPurger:
             return False
         if not all(self._is_settled(row, cutoff_ms) for row in rows):
             return False
-        for row in sorted(rows, key=lambda it: it.hlc):
+        for row in sorted(rows, key=lambda entry: entry.hlc):
             delete_row(self._replica, turn, row)
         return True
 
@@ -153,12 +153,17 @@ class DeadKeyPurger:
 
     def _awaits_context(self, versions: KeyVersions) -> bool:
         """Return whether the contexts of a key's versions name a write that is still expected to arrive."""
-        stored, vector = {it.name: it.counter for it in versions.all}, self._replica.versions.vector
+        stored, vector = (
+            {version.name: version.counter for version in versions.all},
+            self._replica.versions.vector,
+        )
         for name, counter in versions.superseded.items():
             if counter > stored.get(name, 0):
                 authors = self._authors.of(name, vector)
                 has_had = (
-                    all(counter <= vector[it] for it in authors) if authors else name in versions.deleted
+                    all(counter <= vector[author] for author in authors)
+                    if authors
+                    else name in versions.deleted
                 )
                 if not (has_had or self._is_given_up(authors)):
                     return True
@@ -167,7 +172,7 @@ class DeadKeyPurger:
     def _is_given_up(self, origins: list[Origin]) -> bool:
         """Return whether a purge need not wait for the missing writes of these origins (see superseded.py)."""
         return not self._cluster.replicas_below(SUPERSEDED_VERSIONS_SINCE) and all(
-            is_closed(it, self._replica, self._cluster) for it in origins
+            is_closed(origin, self._replica, self._cluster) for origin in origins
         )
 
 
@@ -253,5 +258,5 @@ def deleted_keys_kept(config: Config) -> int:
 
 def purgeable_keyspaces(keyspaces: Keyspaces, cluster: ClusterView) -> list[int]:
     """Return the keyspace of version rows and those that use it, or none if a member does not support purging."""
-    ids = [it.id for it in keyspaces.all() if it.rules.sibling_tag is not None]
+    ids = [definition.id for definition in keyspaces.all() if definition.rules.sibling_tag is not None]
     return [SIBLINGS_KEYSPACE, *ids] if ids and not cluster.replicas_below(PURGE_SINCE) else []

@@ -31,8 +31,10 @@ def is_unexplained(replica: Replica, store: Store, full_key: FullKey, context: s
         dots = [(origin, seq) for name, seq in seen.items() for origin in authors.of(name, coverage)]
     if not (dots and all(coverage[origin].covers(seq) for origin, seq in dots)):
         return False
-    if successors := [it for it in versions.siblings if all(_has_seen(it, *dot) for dot in dots)]:
-        return all(it.entry.seq > vector.get(it.entry.origin, 0) for it in successors)
+    if successors := [
+        version for version in versions.siblings if all(_has_seen(version, *dot) for dot in dots)
+    ]:
+        return all(version.entry.seq > vector.get(version.entry.origin, 0) for version in successors)
     return bool(versions.deleted) or SIBLINGS_KEYSPACE in replica.horizons.gc_keyspaces
 
 

@@ -105,7 +105,7 @@ class SiblingWrites(Component):
         except CorruptRow:
             return CORRUPT_VERSION
         if isinstance(write, PutMany):
-            live = [it.live[0].entry for it in versions_by_key.values() if it.live]
+            live = [versions.live[0].entry for versions in versions_by_key.values() if versions.live]
             if write.if_absent and live:
                 return keys_exist_error(write.keyspace, live, len(write.items))
         elif isinstance(write, Delete) and write.if_version is None and not versions_by_key[write.key].live:
@@ -140,8 +140,8 @@ class SiblingWrites(Component):
             return
         prefix, name = row.key[:ROW_PREFIX_BYTES], row.key[ROW_PREFIX_BYTES:]
         live = KeyVersions(newest_rows(self._replica, self._store, prefix, corrupt=[])).live
-        version = next((it for it in live if it.name == name and name in it.seen), None)
-        if version is None or any(it.original == (name, version.counter) for it in live):
+        version = next((version for version in live if version.name == name and name in version.seen), None)
+        if version is None or any(key_version.original == (name, version.counter) for key_version in live):
             return
         duplicate = encode(
             policy_tag=placeholder.expires_ms,
@@ -177,7 +177,9 @@ class SiblingWrites(Component):
             return RequestError("not_found", text, "peernode kv conflicts lists the unresolved conflicts")
         value = resolve.value
         if resolve.take is not None:
-            chosen = [it.entry for it in versions.live if version_text(it.entry) == resolve.take]
+            chosen = [
+                version.entry for version in versions.live if version_text(version.entry) == resolve.take
+            ]
             if not chosen:
                 text = f"{describe_key(resolve.key)} has no version {resolve.take!r} to choose"
                 return RequestError("conflict", text, resolution_hint(resolve.keyspace, resolve.key))
@@ -189,7 +191,7 @@ class SiblingWrites(Component):
         replaced = (
             versions.live
             if seen is None
-            else [it for it in versions.live if it.counter <= seen.get(it.name, 0)]
+            else [version for version in versions.live if version.counter <= seen.get(version.name, 0)]
         )
         timestamp = replaced[0].timestamp if replaced and keyspace.rules.keeps_first else 0
         return check_value_size(value) or self._write(
@@ -255,7 +257,7 @@ class SiblingWrites(Component):
         """
         live = versions.live
         if seen is not None:
-            unseen = [it for it in live if it.counter > seen.get(it.name, 0)]
+            unseen = [version for version in live if version.counter > seen.get(version.name, 0)]
             return unresolved_error(write.keyspace, key, len(live)) if len(unseen) >= SIBLINGS_MAX else None
         if keyspace.rules.shows_siblings and len(versions.distinct) > 1:
             return unresolved_error(write.keyspace, key, len(versions.distinct))
@@ -336,7 +338,9 @@ class SiblingWrites(Component):
         is_tombstone = value is None and not self._cluster.replicas_below(PURGE_SINCE)
         self._replica.put(turn, full_key, None if value is None else b"", 0 if is_tombstone else policy_tag)
         self._delete_obsolete_rows(turn, full_key, versions)
-        others = [it for it in versions.all if it.name != name and it.entry.value is not None]
+        others = [
+            version for version in versions.all if version.name != name and version.entry.value is not None
+        ]
         if is_tombstone:
             self._eraser.erase(turn, full_key, policy_tag, others)
         elif others:

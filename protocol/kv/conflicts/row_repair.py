@@ -90,18 +90,22 @@ class SiblingRepair(Component, DataTypeRepair):
 
     def _remove_superseded(self, turn: Turn, prefix: bytes, removed: list[Entry]) -> None:
         replica = self._replica
-        rows = {it.key: it for it in newest_rows(replica, self._store, prefix, corrupt=[])}
-        gone = {it.key: it for it in removed if it.key not in rows or rows[it.key].value is None}
+        rows = {entry.key: entry for entry in newest_rows(replica, self._store, prefix, corrupt=[])}
+        gone = {
+            entry.key: entry for entry in removed if entry.key not in rows or rows[entry.key].value is None
+        }
         before = KeyVersions((rows | gone).values())
-        if any(replica.is_mirrored((it.entry.keyspace, it.entry.key)) for it in before.all):
+        if any(replica.is_mirrored((version.entry.keyspace, version.entry.key)) for version in before.all):
             self._report_vanished(turn, prefix, gone, before)  # a member removes the others
             return
         self._superseded.remember(turn, prefix, gone.values(), before)
-        siblings = {it.name for it in before.siblings}
+        siblings = {version.name for version in before.siblings}
         # A manifest has dropped the row, and will drop the others. A tombstone may be all that a peer ever gets.
         is_replicated = any(key in rows for key in gone) and self._readiness.may_write_keys(turn)
         remaining = KeyVersions(rows.values())
-        while exposed := [rows.pop(prefix + it.name) for it in remaining.siblings if it.name not in siblings]:
+        while exposed := [
+            rows.pop(prefix + version.name) for version in remaining.siblings if version.name not in siblings
+        ]:
             self._superseded.remember(turn, prefix, exposed, before)
             for row in exposed:
                 if is_replicated and not replica.retractions.is_retracted(row):

@@ -40,7 +40,7 @@ from ...types import FullKey
 from ...wire.fields import Counter, Timestamp
 from .row_names import ROW_NAME_BYTES, RowNames
 
-KEEPS_FIRST_TAGS = frozenset(it.sibling_tag for it in POLICIES.values() if it.keeps_first)
+KEEPS_FIRST_TAGS = frozenset(policy.sibling_tag for policy in POLICIES.values() if policy.keeps_first)
 """The tags of entries whose oldest sibling wins. A reader may know an entry before its keyspace's definition."""
 
 ROW_PREFIX_BYTES = 24
@@ -121,13 +121,13 @@ class KeyVersions:
         for version in self.all:
             if version.original and version.original[1] <= self.superseded.get(version.original[0], 0):
                 merge_context(self.superseded, {version.name: version.counter})
-        current = (it for it in self.all if it.counter > self.superseded.get(it.name, 0))
-        self.siblings = sorted(current, key=lambda it: (it.timestamp, it.entry.version))
+        current = (version for version in self.all if version.counter > self.superseded.get(version.name, 0))
+        self.siblings = sorted(current, key=lambda version: (version.timestamp, version.entry.version))
         """The versions that no other version supersedes, including deletes, oldest first."""
-        self.live = [it for it in self.siblings if it.entry.value is not None]
+        self.live = [version for version in self.siblings if version.entry.value is not None]
         """The siblings that have a value, that is, are not deletes."""
         for version, doubt in doubtful:
-            has_rival = any(doubt.rivals.get(it.name) == it.counter for it in self.live)
+            has_rival = any(doubt.rivals.get(version.name) == version.counter for version in self.live)
             if has_rival and version.counter >= doubt.counter and version in self.live:
                 for versions in (self.all, self.siblings, self.live):
                     versions.remove(version)
@@ -143,8 +143,10 @@ class KeyVersions:
     @property
     def overwritten(self) -> list[KeyVersion]:
         """The superseded versions that still have their values."""
-        superseded = (it for it in self.all if it.counter <= self.superseded.get(it.name, 0))
-        return [it for it in superseded if it.entry.value is not None]
+        superseded = (
+            version for version in self.all if version.counter <= self.superseded.get(version.name, 0)
+        )
+        return [version for version in superseded if version.entry.value is not None]
 
     def context_of(self, versions: Iterable[KeyVersion]) -> CausalContext:
         """Return the causal context that contains `versions` and everything that they supersede.
@@ -170,14 +172,18 @@ class KeyVersions:
         it has not seen. Its context includes the row's previous version and what that version superseded, without the
         rows that `context_of` omits.
         """
-        unseen = {it.name for it in self.siblings if it.counter > seen.get(it.name, 0)}
-        own = (it for it in self.all if it.name not in unseen and row_names.is_own(it.name, origin))
+        unseen = {version.name for version in self.siblings if version.counter > seen.get(version.name, 0)}
+        own = (
+            version
+            for version in self.all
+            if version.name not in unseen and row_names.is_own(version.name, origin)
+        )
         previous = next(own, None)
         name = previous.name if previous is not None else row_names.fresh(origin)
         covered = self.context_of([previous]) | {name: previous.counter} if previous is not None else {}
         merge_context(covered, seen)
-        names = sorted(covered, key=lambda it: (it != name, it))[:CONTEXT_ROWS_MAX]
-        return name, {it: covered[it] for it in names}
+        names = sorted(covered, key=lambda writer: (writer != name, writer))[:CONTEXT_ROWS_MAX]
+        return name, {writer: covered[writer] for writer in names}
 
     def merged(self, policy_tag: int) -> MergedEntry | None:
         """Return the entry that readers see under the given policy, or None if no sibling has a value.
@@ -217,7 +223,7 @@ def read_for_watcher(entry: Entry, store: Store, withheld: Withheld) -> Entry:
     except CorruptRow:
         # Report the key without a value. A client that then reads it gets the corruption error.
         return MergedEntry(entry.keyspace, entry.key, entry.hlc, entry.node, entry.lineage, entry.seq, None)
-    deletes = [it.entry for it in versions.siblings if it.entry.value is None]
+    deletes = [version.entry for version in versions.siblings if version.entry.value is None]
     tombstone = deletes[-1] if deletes else msgspec.structs.replace(entry, value=None, expires_ms=0)
     return versions.merged(entry.expires_ms) or tombstone
 
@@ -340,9 +346,11 @@ def parse_context(context: str, full_key: FullKey, versions: KeyVersions) -> Cau
     if not context:
         return {}
     if _VERSION_PATTERN.fullmatch(context):
-        matching = [it for it in versions.all if version_text(it.entry) == context]
-        values = {it.entry.value for it in matching if it in versions.live}
-        return versions.context_of([*matching, *(it for it in versions.live if it.entry.value in values)])
+        matching = [version for version in versions.all if version_text(version.entry) == context]
+        values = {version.entry.value for version in matching if version in versions.live}
+        return versions.context_of(
+            [*matching, *(version for version in versions.live if version.entry.value in values)]
+        )
     try:
         padded = context + "=" * (-len(context) % 4)
         digest, pairs = _context_decoder.decode(urlsafe_b64decode(padded))

@@ -52,9 +52,11 @@ class SupersededVersions(Component):
 
         `versions` are those of the key before the removal.
         """
-        had = {*versions.deleted, *(it.name for it in versions.all)}
+        had = {*versions.deleted, *(version.name for version in versions.all)}
         versions_and_ranks = [(version, row.value_hlc) for row in removed if (version := decode(row))]
-        ranks = {(it.name, it.counter): rank.to_bytes(8, "big") for it, rank in versions_and_ranks}
+        ranks = {
+            (version.name, version.counter): rank.to_bytes(8, "big") for version, rank in versions_and_ranks
+        }
         for version, _ in versions_and_ranks:
             for name, counter in (version.seen | {version.name: version.counter}).items():
                 is_covered = self._is_covered(name, counter, if_unknown=name in had)
@@ -100,4 +102,4 @@ class SupersededVersions(Component):
         """
         vector = self._replica.versions.vector
         authors = self._authors.of(name, vector)
-        return all(counter <= vector[it] for it in authors) if authors else if_unknown
+        return all(counter <= vector[author] for author in authors) if authors else if_unknown

@@ -73,13 +73,13 @@ class WithheldVersions(Component):
             return False
         prefix, name = row.key[:ROW_PREFIX_BYTES], row.key[ROW_PREFIX_BYTES:]
         live = KeyVersions(self.rows_of_key(row)).live
-        version = next((it for it in live if it.name == name), None)
+        version = next((version for version in live if version.name == name), None)
         rivals = {
-            it.name: it.counter
-            for it in live
-            if it is not version
-            and prefix + it.name not in self._withheld
-            and self._has_had(session, it.entry)
+            key_version.name: key_version.counter
+            for key_version in live
+            if key_version is not version
+            and prefix + key_version.name not in self._withheld
+            and self._has_had(session, key_version.entry)
         }
         if version is None or not rivals:
             return False
@@ -100,8 +100,10 @@ class WithheldVersions(Component):
         real and does not count here.
         """
         live, name = self._live_with(row), row.key[ROW_PREFIX_BYTES:]
-        version = next((it for it in live if it.name == name), None)
-        return version is not None and any(it is not version and it.name not in version.seen for it in live)
+        version = next((version for version in live if version.name == name), None)
+        return version is not None and any(
+            key_version is not version and key_version.name not in version.seen for key_version in live
+        )
 
     def rows_of_key(self, row: Entry) -> list[Entry]:
         """Return the intact version rows, stored or staged, of the key that `row` belongs to."""
@@ -117,13 +119,15 @@ class WithheldVersions(Component):
         prefix = key[:ROW_PREFIX_BYTES]
         stored = self._store.scan(SIBLINGS_KEYSPACE, prefix, None, [])
         rows = [*stored, *self._replica.staging.rows_with_prefix(SIBLINGS_KEYSPACE, prefix).values()]
-        if (row := next((it for it in rows if it.key == key and self._is_unlisted(it)), None)) is None:
+        if (row := next((row for row in rows if row.key == key and self._is_unlisted(row)), None)) is None:
             return None
         others = (
-            it for it in rows if it.key != key and not (self._is_unlisted(it) or self._withheld.get(it.key))
+            row
+            for row in rows
+            if row.key != key and not (self._is_unlisted(row) or self._withheld.get(row.key))
         )
         return WithheldVersion(
-            row.origin, row.seq, 0, {it.name: it.counter for it in KeyVersions(others).all}
+            row.origin, row.seq, 0, {version.name: version.counter for version in KeyVersions(others).all}
         )
 
     def on_durable(self, turn: Turn, commit_number: CommitNumber) -> None:
@@ -148,7 +152,7 @@ class WithheldVersions(Component):
         """Return the live versions that a key would have with `row` stored, or [] if `row` holds no version."""
         if row.keyspace != SIBLINGS_KEYSPACE or row.value is None:
             return []
-        return KeyVersions([row, *(it for it in self.rows_of_key(row) if it.key != row.key)]).live
+        return KeyVersions([row, *(entry for entry in self.rows_of_key(row) if entry.key != row.key)]).live
 
     def _is_unlisted(self, row: Entry) -> bool:
         first, last = self._withheld.unlisted.get(row.origin, (1, 0))
@@ -172,9 +176,9 @@ class WithheldVersions(Component):
         This method runs only after a commit, so it requests another commit if rows remain.
         """
         origin, (first, last) = self._unreported.popleft()
-        stored = takewhile(lambda it: it.seq <= last, self._store.by_origin(origin, first - 1, []))
+        stored = takewhile(lambda entry: entry.seq <= last, self._store.by_origin(origin, first - 1, []))
         rows = list(islice(stored, WITHHELD_REPORTED_MAX))
-        self._replica.displaced_entries += (it for it in rows if len(self._live_with(it)) > 1)
+        self._replica.displaced_entries += (row for row in rows if len(self._live_with(row)) > 1)
         if len(rows) == WITHHELD_REPORTED_MAX:
             self._unreported.appendleft((origin, (rows[-1].seq + 1, last)))
         if self._unreported:
@@ -183,22 +187,24 @@ class WithheldVersions(Component):
 
     def _stage_unlisted(self, turn: Turn) -> None:
         keyspaces = sorted(self._unlisted_keyspaces)
-        self._stored_unlisted.stage(turn, [(*it, keyspaces) for it in self._withheld.unlisted.items()])
+        self._stored_unlisted.stage(
+            turn, [(*unlisted, keyspaces) for unlisted in self._withheld.unlisted.items()]
+        )
 
     def _has_had(self, session: PullSession, entry: Entry) -> bool:
         """Return whether the sender's cut covers an entry, or may do so by a checkpoint that has not arrived."""
         return entry.seq <= self._checkpoints.head_in(session.cut, entry.origin) or any(
-            is_checkpoint(it) and not self._checkpoints.head_of(it) for it in session.cut
+            is_checkpoint(origin) and not self._checkpoints.head_of(origin) for origin in session.cut
         )
 
     def _release(self) -> list[Entry]:
         """Stop withholding the versions that are no longer awaited, and return the rows of those that appear."""
         awaited, appeared = self._half_syncs.awaited_heads(), list[Entry]()
-        for key, it in list(self._withheld.items()):
-            if not self._checkpoints.head_of(it.origin) < it.seq <= awaited.get(it.origin, 0):
+        for key, version in list(self._withheld.items()):
+            if not self._checkpoints.head_of(version.origin) < version.seq <= awaited.get(version.origin, 0):
                 with suppress(CorruptRow):  # reads of the key report it
                     rows = list(self._store.scan(SIBLINGS_KEYSPACE, key[:ROW_PREFIX_BYTES], None))
-                    if len(KeyVersions(rows, {key: it}).live) < len(KeyVersions(rows).live):
+                    if len(KeyVersions(rows, {key: version}).live) < len(KeyVersions(rows).live):
                         appeared += (row for row in rows if row.key == key)
                 del self._withheld[key]
                 self._stored.is_outdated = True

@@ -41,7 +41,7 @@ class CounterCompanions:
         return self._store.scan(COUNTERS_KEYSPACE, counter_prefix(owner), None, corrupt=[])
 
     def involves_counter(self, entries: list[Entry]) -> bool:
-        if any(it.keyspace == COUNTERS_KEYSPACE or it.is_counter for it in entries):
+        if any(entry.keyspace == COUNTERS_KEYSPACE or entry.is_counter for entry in entries):
             return True
         has_counters = any(self._store.scan_present(COUNTERS_KEYSPACE, b"", None, 0, []))
         return has_counters and any(
@@ -53,7 +53,9 @@ class CounterCompanions:
             return False
         entries = batch.entries(author)
         resets = (
-            it for it in entries if it.keyspace == COUNTERS_KEYSPACE and it.key != increment_key(it.key)
+            entry
+            for entry in entries
+            if entry.keyspace == COUNTERS_KEYSPACE and entry.key != increment_key(entry.key)
         )
-        owners = {(it.keyspace, it.key) for it in map(counter_of, resets) if it is not None}
-        return bool(owners and owners - {(it.keyspace, it.key) for it in entries})
+        owners = {(entry.keyspace, entry.key) for entry in map(counter_of, resets) if entry is not None}
+        return bool(owners and owners - {(entry.keyspace, entry.key) for entry in entries})

@@ -117,7 +117,7 @@ def with_stored_sum(entry: Entry, store: Store) -> Entry:
 def with_sum(counter: Entry, rows: list[Entry]) -> Entry:
     """Return a counter's entry with `rows` added to its value, and the version of the latest write among them."""
     total = amount_of(counter) + sum(share.amount for share in shares_in(rows))
-    last = max([counter, *(row for row in rows if row.value is not None)], key=lambda it: it.version)
+    last = max([counter, *(row for row in rows if row.value is not None)], key=lambda entry: entry.version)
     dot = {"hlc": last.hlc, "node": last.node, "lineage": last.lineage, "seq": last.seq}
     return msgspec.structs.replace(counter, value=b"%d" % total, **dot)
 

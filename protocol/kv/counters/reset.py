@@ -200,7 +200,7 @@ class CounterReset(Component, DataTypeRepair):
         is_idle = all(timestamp_ms(row.hlc) <= cutoff_ms for row in rows)
         # An increment row sorts before its reset row.
         if is_idle:
-            for row in sorted(rows, key=lambda it: it.key):
+            for row in sorted(rows, key=lambda entry: entry.key):
                 self.delete_row(turn, row)
         return is_idle
 
@@ -216,7 +216,7 @@ class CounterReset(Component, DataTypeRepair):
         if self.awaits_increments(row):
             return
         key = increment_key(row.key)
-        pair = [self._replica.newest((COUNTERS_KEYSPACE, it)) for it in (key, key + RESET_SUFFIX)]
+        pair = [self._replica.newest((COUNTERS_KEYSPACE, row_key)) for row_key in (key, key + RESET_SUFFIX)]
         share = next(iter(shares_in(filter(None, pair))), None)
         if share is not None and row.key != key:
             return
@@ -430,7 +430,7 @@ class CounterReset(Component, DataTypeRepair):
         if full_key[0] in self._replica.horizons.gc_keyspaces:
             rows = self.rows(Entry(*full_key, 0, *self._replica.origin, 0, None))
             cutoff_ms = self._time.time_ms(turn.now) - self._replica.horizons.tombstone_age_ms
-            for share in (it for it in shares_in(rows) if timestamp_ms(it.row.hlc) <= cutoff_ms):
+            for share in (share for share in shares_in(rows) if timestamp_ms(share.row.hlc) <= cutoff_ms):
                 self.delete_row(turn, share.row)
 
     def _create_legacy(

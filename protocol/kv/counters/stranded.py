@@ -65,7 +65,7 @@ class StrandedCounters:
             return tombstones
         if not any(self._store.scan_present(COUNTERS_KEYSPACE, b"", None, 0, [])):
             return tombstones
-        return [it for it in tombstones if not self._is_needed(it)]
+        return [tombstone for tombstone in tombstones if not self._is_needed(tombstone)]
 
     def _is_needed(self, tombstone: Entry) -> bool:
         if self._counter_reset.may_restore((tombstone.keyspace, tombstone.key)):
@@ -76,7 +76,8 @@ class StrandedCounters:
             return True
         deletes = sources.unpack(original_dot(tombstone), origins)
         return any(map(self._counter_reset.awaits_increments, rows)) or any(
-            self._may_arrive_again(origin, seq) and not any(_follows(it, (origin, seq)) for it in deletes)
+            self._may_arrive_again(origin, seq)
+            and not any(_follows(delete, (origin, seq)) for delete in deletes)
             for share in shares_in(rows)
             for origin, seq in sources.unpack(original_dot(share.row), origins)
         )

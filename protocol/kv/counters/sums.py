@@ -121,10 +121,13 @@ class CounterSums:
         return computed
 
     def _read_share(self, key: bytes) -> CounterShare | None:
-        rows = [self._replica.newest_or_damage((COUNTERS_KEYSPACE, it)) for it in (key, key + RESET_SUFFIX)]
-        if any(isinstance(it, RequestError) for it in rows):
+        rows = [
+            self._replica.newest_or_damage((COUNTERS_KEYSPACE, row_key))
+            for row_key in (key, key + RESET_SUFFIX)
+        ]
+        if any(isinstance(row, RequestError) for row in rows):
             raise CorruptRow
-        return next(iter(shares_in(it for it in rows if isinstance(it, Entry))), None)
+        return next(iter(shares_in(row for row in rows if isinstance(row, Entry))), None)
 
     def _set_share(self, cached: CounterSum, key: bytes, share: CounterShare | None) -> None:
         self._share_count += (share is not None) - (key in cached.amounts)

@@ -206,7 +206,7 @@ class Invitations(Component):
         A revoked or deleted ticket stays listed, without uses left, while one of its clients has access.
         """
         ids = dict.fromkeys((*self.rows, *self._node_tickets.ids(), *self._client_tickets.ids()))
-        local = (msgspec.structs.replace(self._with_all_uses(it), uses_left=0) for it in self.rows.values())
+        local = (msgspec.structs.replace(self._with_all_uses(row), uses_left=0) for row in self.rows.values())
         in_use = filter(self.admitted_clients, (*self._client_tickets.used(), *local))
         valid = filter(None, map(self._find, ids))
         rows = {row.ticket_id: row for row in (*in_use, *valid, *self._user_tickets.listed())}
@@ -223,8 +223,8 @@ class Invitations(Component):
         """Return the remote clients that have redeemed a ticket and have not been revoked by their ids."""
         clients = map(NodeId, row.used_by) if isinstance(row, ClientTicketRow) else ()
         if isinstance(row, UserTicketRow):
-            return [it for it in clients if not self._user_tickets.is_revoked(it)]
-        return [it for it in clients if self._revocations.find(it) is None]
+            return [node for node in clients if not self._user_tickets.is_revoked(node)]
+        return [node for node in clients if self._revocations.find(node) is None]
 
     def user_addresses(self, extra: tuple[str, ...] = ()) -> tuple[str, ...]:
         """Return the addresses for a user's ticket: this node's, and those of the members that know users."""
@@ -234,9 +234,9 @@ class Invitations(Component):
     def issued(self) -> list[TicketRow]:
         """Return the tickets in this node's own records that have not been revoked."""
         return [
-            self._with_all_uses(it)
-            for it in self.rows.values()
-            if not self._client_tickets.is_dropped(it.ticket_id)
+            self._with_all_uses(row)
+            for row in self.rows.values()
+            if not self._client_tickets.is_dropped(row.ticket_id)
         ]
 
     def create(self, turn: Turn, command: CreateTicket) -> None:
@@ -381,7 +381,7 @@ class Invitations(Component):
 
     def _with_all_uses(self, row: TicketRow) -> TicketRow:
         """Return a copy of the ticket's row that also counts the uses recorded by other members."""
-        other_users = [it for it in self._client_tickets.users(row.ticket_id) if it not in row.used_by]
+        other_users = [node for node in self._client_tickets.users(row.ticket_id) if node not in row.used_by]
         uses_left = max(0, row.uses_left - len(other_users))
         return msgspec.structs.replace(row, uses_left=uses_left, used_by=(*row.used_by, *other_users))
 

@@ -174,4 +174,4 @@ class Revocations(Component):
 
 def digest_of(revocations: Iterable[Revocation]) -> bytes:
     """Return a short hash of a set of revocations, with which a client shows which ones it has."""
-    return sha256(b"".join(sorted(it.signature for it in revocations))).digest()[:16]
+    return sha256(b"".join(sorted(revocation.signature for revocation in revocations))).digest()[:16]

@@ -56,8 +56,8 @@ class IndirectRules:
         self.deadline_s = inf
 
     def begin_evaluation(self, now_s: float) -> None:
-        expected = [it for it in self._table.members.values() if it.state not in GONE_STATES]
-        alive_count = sum(it.state is MemberState.ALIVE for it in expected)
+        expected = [member for member in self._table.members.values() if member.state not in GONE_STATES]
+        alive_count = sum(member.state is MemberState.ALIVE for member in expected)
         has_majority = 2 * (1 + alive_count) > 1 + len(expected)
         if self._majority_since_s < inf:
             self._majority_until_s = now_s
@@ -70,7 +70,9 @@ class IndirectRules:
         self._chain_until_s = inf if is_chain else min(self._chain_until_s, now_s + self._config.unlinked_s)
         self._is_hub = (
             not self._routes.is_behind_nat
-            and any(it.record.is_behind_nat and self._dialer.direct_link(it.node) for it in expected)
+            and any(
+                member.record.is_behind_nat and self._dialer.direct_link(member.node) for member in expected
+            )
             and not self._waits_until(self._chain_until_s, now_s)
         )
 
@@ -160,7 +162,7 @@ class IndirectRules:
             member.refuted_s + self._config.unlinked_s, now_s
         ):
             return ""
-        if judges := sorted(self._name(it) for it in contacts if contacts[it] == Contact.DEAD):
+        if judges := sorted(self._name(node) for node in contacts if contacts[node] == Contact.DEAD):
             return f"declared dead by {', '.join(judges)}"
         if not can_judge or now_s < self._majority_since_s:
             return ""
@@ -177,7 +179,7 @@ class IndirectRules:
         """Return the state of a member that has no working path, and is not dead."""
 
         def names(contact: Contact) -> str:
-            return ", ".join(sorted(self._name(it) for it in contacts if contacts[it] == contact))
+            return ", ".join(sorted(self._name(node) for node in contacts if contacts[node] == contact))
 
         own_reason = member.suspicion.reason if member.suspicion is not None and own is not None else ""
         if own is Contact.STALLED or names(Contact.STALLED):

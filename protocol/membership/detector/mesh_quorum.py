@@ -107,11 +107,13 @@ class MeshDetector(QuorumDetector):
         self.deadline_s = -inf
 
     def closed_by_others(self, now_s: float) -> list[Member]:
-        unconfirmed = [it for it in self._table.members.values() if self._can_learn_about(it, now_s)]
+        unconfirmed = [
+            member for member in self._table.members.values() if self._can_learn_about(member, now_s)
+        ]
         if not unconfirmed:
             return []
         view = self._observer_view(now_s)
-        return [it for it in unconfirmed if Evidence.CLOSED in view.reports_on(it).values()]
+        return [member for member in unconfirmed if Evidence.CLOSED in view.reports_on(member).values()]
 
     def _can_learn_about(self, member: Member, now_s: float) -> bool:
         if member.suspicion is None:
@@ -130,10 +132,10 @@ class MeshDetector(QuorumDetector):
     def heard_by_peers(self, members: list[Member], now: Instant) -> list[Member]:
         view = self._observer_view(now.mono_s)
         return [
-            it
-            for it in members
-            if view.in_contact_with(it, now.mono_s)
-            or Contact.LINKED in self._routes.contacts_with(it).values()
+            member
+            for member in members
+            if view.in_contact_with(member, now.mono_s)
+            or Contact.LINKED in self._routes.contacts_with(member).values()
         ]
 
     def evaluate(self, now_s: float) -> list[StateChange]:
@@ -191,8 +193,8 @@ class MeshDetector(QuorumDetector):
             for subject, reports in self._reports_by_subject.items()
             if subject in members
             and any(
-                it.is_dead and it.run == members[subject].run and o in latest_reports
-                for o, it in reports.items()
+                report.is_dead and report.run == members[subject].run and o in latest_reports
+                for o, report in reports.items()
             )
         }
         live = {

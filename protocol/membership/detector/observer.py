@@ -149,7 +149,9 @@ class Observer:
         """Record whether a new direct link or a probe may end at a TCP proxy instead of the peer's machine."""
         for peers, applies in ((self._proxied, is_link), (self._proxied_addresses, is_dialed)):
             if applies and may_be_proxied:
-                peers &= {it for it in peers if it in self._table.members or self._dialer.active_link(it)}
+                peers &= {
+                    peer for peer in peers if peer in self._table.members or self._dialer.active_link(peer)
+                }
                 peers.add(node)
             elif applies:
                 peers.discard(node)
@@ -341,8 +343,10 @@ class Observer:
         A STALLED report can normally wait, because it does not claim a failure. It is urgent if other observers
         report that member as failed, because it delays their decision to declare it dead.
         """
-        sent = {(NodeId(it.subject), it.run, it.evidence) for it in self._sent_reports}
-        changes = sent ^ {(NodeId(it.subject), it.run, it.evidence) for it in self._reports(now_s)}
+        sent = {(NodeId(report.subject), report.run, report.evidence) for report in self._sent_reports}
+        changes = sent ^ {
+            (NodeId(report.subject), report.run, report.evidence) for report in self._reports(now_s)
+        }
         return any(
             kind != Evidence.STALLED or self._is_reported_failed(subject) for subject, _, kind in changes
         )

@@ -59,8 +59,10 @@ class Reprieves:
         is read right after such a pause was sent before it, and so does not end a reprieve.
         """
         self._granted = {
-            node: Reprieve(it.granted_s + lag_s, it.tolerated_until_s + lag_s, it.due_s + lag_s)
-            for node, it in self._granted.items()
+            node: Reprieve(
+                reprieve.granted_s + lag_s, reprieve.tolerated_until_s + lag_s, reprieve.due_s + lag_s
+            )
+            for node, reprieve in self._granted.items()
         }
         if lag_s + self._config.silence_s >= self._config.silent_link_close_s:
             self.on_return(now_s - lag_s, now_s)

@@ -166,7 +166,7 @@ class RingDetector(QuorumDetector):
             member = self._table.members[NodeId(report.subject)]
             current.append(RingReport(member.node, member.run, member.incarnation, report.evidence))
         report_set = self._table.report_sets.get(self._me, ReportSet(run, 0, (), b""))
-        withdrawn = {it for it in report_set.reports if self._is_relevant(it)} - set(current)
+        withdrawn = {report for report in report_set.reports if self._is_relevant(report)} - set(current)
         if withdrawn or set(current) - set(report_set.reports):
             self._publish_after_s = turn.now.mono_s + self._config.ring_report_delay_s
             self._replace_reports(self._me, ReportSet(run, report_set.seq + 1, tuple(current), b""))
@@ -220,7 +220,9 @@ class RingDetector(QuorumDetector):
 
     def is_reported_failed(self, node: NodeId) -> bool:
         reports = self._ring_reports.get(node, {})
-        return any(it.evidence in FAILURE_EVIDENCE for author, it in reports.items() if author != self._me)
+        return any(
+            report.evidence in FAILURE_EVIDENCE for author, report in reports.items() if author != self._me
+        )
 
     def heard_by_peers(self, members: list[Member], now: Instant) -> list[Member]:
         """Return those of `members` that can be assumed to be in contact with their observers.
@@ -228,15 +230,15 @@ class RingDetector(QuorumDetector):
         Observers report only failures. A member therefore counts as heard if it is alive or not reported as failed,
         and there has been enough time for a report to arrive.
         """
-        links = [it for node, it in self._dialer.linked() if self._dialer.is_link_live(node, now.mono_s)]
+        links = [link for node, link in self._dialer.linked() if self._dialer.is_link_live(node, now.mono_s)]
         delay_s = self._config.unlinked_s
-        if not any(now.mono_s >= it.since_s + delay_s for it in links):
+        if not any(now.mono_s >= link.since_s + delay_s for link in links):
             return []
         return [
-            it
-            for it in members
-            if now.mono_s >= it.since_s + delay_s
-            and (it.state is MemberState.ALIVE or not self.is_reported_failed(it.node))
+            member
+            for member in members
+            if now.mono_s >= member.since_s + delay_s
+            and (member.state is MemberState.ALIVE or not self.is_reported_failed(member.node))
         ]
 
     def evaluate(self, now_s: float) -> list[StateChange]:
@@ -290,16 +292,18 @@ class RingDetector(QuorumDetector):
         if member is None or member.state in GONE_STATES:
             return False
         kinds = {
-            it.evidence
-            for it in self._ring_reports[node].values()
-            if (it.run, it.incarnation) == member.record_version
+            report.evidence
+            for report in self._ring_reports[node].values()
+            if (report.run, report.incarnation) == member.record_version
         }
         return Evidence.UNREACHABLE in kinds and Evidence.CLOSED not in kinds
 
     def _is_mostly_refused(self) -> bool:
         observed = self._overlay.subjects(self._table.members)
         suspicions = [
-            it.suspicion for it in observed if it.suspicion is not None and it.state not in GONE_STATES
+            member.suspicion
+            for member in observed
+            if member.suspicion is not None and member.state not in GONE_STATES
         ]
         return 2 * sum(suspicion.is_refused for suspicion in suspicions) > len(suspicions)
 
@@ -348,8 +352,8 @@ class RingDetector(QuorumDetector):
         before = self._table.report_sets.get(author)
         self._table.report_sets[author] = report_set
         self._table.note_change(author)
-        old_reports = {it.subject: it for it in before.reports} if before is not None else {}
-        new_reports = {it.subject: it for it in report_set.reports}
+        old_reports = {report.subject: report for report in before.reports} if before is not None else {}
+        new_reports = {report.subject: report for report in report_set.reports}
         is_same_run = before is not None and before.run == report_set.run
         for subject in old_reports.keys() | new_reports.keys():
             if is_same_run and old_reports.get(subject) == new_reports.get(subject):
@@ -413,6 +417,6 @@ class RingDetector(QuorumDetector):
         """Return whether any node reports this member's latest record as CLOSED or UNREACHABLE."""
         member = self._table.members.get(node)
         return member is not None and any(
-            (it.run, it.incarnation) == member.record_version and it.evidence in FAILURE_EVIDENCE
-            for it in self._ring_reports.get(node, {}).values()
+            (report.run, report.incarnation) == member.record_version and report.evidence in FAILURE_EVIDENCE
+            for report in self._ring_reports.get(node, {}).values()
         )

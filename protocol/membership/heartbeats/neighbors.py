@@ -21,5 +21,7 @@ def choose_neighbors(me: NodeId, linked: list[Member]) -> list[NodeId]:
         return member.record.is_behind_nat, member.record.dead_after_s, member.record.is_metered
 
     best = min(map(rank, linked), default=None)
-    ring = sorted((it.node for it in linked if rank(it) == best), key=lambda node: (node < me, node))
+    ring = sorted(
+        (member.node for member in linked if rank(member) == best), key=lambda node: (node < me, node)
+    )
     return sorted({*ring[:1], *ring[-1:]})

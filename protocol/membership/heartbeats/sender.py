@@ -114,7 +114,7 @@ class HeartbeatSender:
         return min(self.timer.due_s, self._check_s)
 
     def on_link_up(self, node: NodeId, active: ActiveLink, version: int, now_s: float) -> None:
-        self.links = {link: it for link, it in self.links.items() if it.node != node}
+        self.links = {link: pace for link, pace in self.links.items() if pace.node != node}
         pace = self.links[active.link] = LinkPace(self._config, node, active, version)
         self._update(pace)
         self.timer.due_s = now_s
@@ -146,9 +146,12 @@ class HeartbeatSender:
             if not self._is_full(now_s):
                 self.timer.expedite(now_s)
             self._full_until_s = max(self._full_until_s, now_s + ALERT_S)
-        suspected = heartbeat.suspected + [it.subject for it in heartbeat.reports]
+        suspected = heartbeat.suspected + [report.subject for report in heartbeat.reports]
         if suspected != pace.suspected:
-            new, pace.suspected = {it[:PREFIX_BYTES] for it in {*suspected} - {*pace.suspected}}, suspected
+            new, pace.suspected = (
+                {node[:PREFIX_BYTES] for node in {*suspected} - {*pace.suspected}},
+                suspected,
+            )
             for other in self.links.values():
                 if other.node[:PREFIX_BYTES] in new:
                     self.ask(other.node, now_s, at_once=not self._is_full(now_s))
@@ -230,7 +233,7 @@ class HeartbeatSender:
         has_news |= payload.digests[1] != self._rows_digest
         has_changed, self._rows_digest = self._review(reports, now_s), payload.digests[1]
         is_full = self._is_full(now_s)
-        authors = {NodeId(it[0]) for it in (*payload.heads, *payload.streams)}
+        authors = {NodeId(head[0]) for head in (*payload.heads, *payload.streams)}
         asked, told, routine, pinged = [], [], [], []
         for pace in self.links.values():
             is_fast = not pace.is_metered and (is_full or now_s < pace.active.since_s + NEW_LINK_S)
@@ -254,14 +257,14 @@ class HeartbeatSender:
             pace.owes_answer = False
         self._announce_late_heads(turn)
         asking = Pace.ALERT if now_s < self._alert_until_s else Pace.ASKING
-        for group, kind in ((asked, asking), (told, Pace.QUIET), *(([it], Pace.QUIET) for it in routine)):
+        for group, kind in ((asked, asking), (told, Pace.QUIET), *(([pace], Pace.QUIET) for pace in routine)):
             if group:
                 echoed = self.links.values() if group is asked else group
                 heartbeat = self._build(incarnation, payload, kind, echoed, now_s)
-                turn.send(sorted(it.active.link for it in group), heartbeat)
+                turn.send(sorted(pace.active.link for pace in group), heartbeat)
         if pinged:
             turn.emit(Send(tuple(pinged), PING))
-        is_waiting = asked or any(it.is_wanted for it in self.links.values())
+        is_waiting = asked or any(link.is_wanted for link in self.links.values())
         if is_full or is_waiting or payload.is_busy:
             self.timer.hurry(now_s)
         self._schedule_check(now_s)
@@ -289,8 +292,8 @@ class HeartbeatSender:
         if not self._dialer.overlay.is_mesh:
             self._standing = Standing(self._table.digest, reports=reports)
             return False
-        trusted = [it for it in self.links.values() if it.is_trusted(members.get(it.node))]
-        has_doubt = reports != before.reports or any(now_s >= it.overdue_s for it in trusted)
+        trusted = [link for link in self.links.values() if link.is_trusted(members.get(link.node))]
+        has_doubt = reports != before.reports or any(now_s >= pace.overdue_s for pace in trusted)
         confirmed = []
         for pace in trusted:
             if (since_s := self._reported_s.get(pace.node)) is None:
@@ -301,17 +304,22 @@ class HeartbeatSender:
                 has_doubt = pace.is_wanted = True
         if has_doubt:
             self._alert_until_s = self._full_until_s = now_s + ALERT_S
-        elif confirmed and any(it.is_old for it in self.links.values()):
+        elif confirmed and any(link.is_old for link in self.links.values()):
             self._full_until_s = now_s + ALERT_S  # an older version knows only of recent echoes
         suspected = (
-            it for it in members.values() if it.suspicion is not None and it.state not in GONE_STATES
+            member
+            for member in members.values()
+            if member.suspicion is not None and member.state not in GONE_STATES
         )
         self._standing = Standing(
             self._table.digest,
-            [link for link, it in self.links.items() if it.active.timestamp_ms],
+            [link for link, pace in self.links.items() if pace.active.timestamp_ms],
             reports,
-            [it[:PREFIX_BYTES] for it in choose_neighbors(self._me, [members[it.node] for it in trusted])],
-            [it.node[:PREFIX_BYTES] for it in suspected][:HEARTBEAT_REPORTS_MAX],
+            [
+                node[:PREFIX_BYTES]
+                for node in choose_neighbors(self._me, [members[pace.node] for pace in trusted])
+            ],
+            [member.node[:PREFIX_BYTES] for member in suspected][:HEARTBEAT_REPORTS_MAX],
             confirmed[:HEARTBEAT_REPORTS_MAX],
         )
         if self._standing == before:
@@ -348,7 +356,7 @@ class HeartbeatSender:
             standing.table,
             payload.heads,
             payload.streams,
-            self._dialer.echoes((it.node for it in echoed), now_s),
+            self._dialer.echoes((other.node for other in echoed), now_s),
             standing.reports,
             *payload.digests,
             pace.value,
@@ -375,6 +383,6 @@ class HeartbeatSender:
         )
 
     def _schedule_check(self, now_s: float) -> None:
-        overdue = (at_s for it in self.links.values() if (at_s := it.overdue_s) > now_s)
-        asks = (min(it.answer_by_s, it.compare_s) for it in self.links.values())
+        overdue = (at_s for link in self.links.values() if (at_s := link.overdue_s) > now_s)
+        asks = (min(link.answer_by_s, link.compare_s) for link in self.links.values())
         self._check_s = min((*overdue, *asks), default=inf)

@@ -84,8 +84,8 @@ class SharedClocks(Component):
         advertised_ms = self._time.advertised_ms(turn.now)
         was_mesh, self._is_mesh = self._is_mesh, self._dialer.overlay.is_mesh
         self._table_size = len(self._table.members)
-        peers = (it for it in self._table.members.values() if it.state is not MemberState.LEFT)
-        version = min([self._protocol_max, *(it.record.protocol_max for it in peers)])
+        peers = (member for member in self._table.members.values() if member.state is not MemberState.LEFT)
+        version = min([self._protocol_max, *(peer.record.protocol_max for peer in peers)])
         rules = Rules.RANKS if version >= CLOCK_RANKS_SINCE else Rules.MEAN
         if version >= HELD_TIME_SINCE and self._is_mesh:
             rules = Rules.MAJORITY
@@ -149,7 +149,7 @@ class SharedClocks(Component):
     def _is_absent(self, node: NodeId) -> bool:
         """Return whether neither this node nor a peer that reports a member's clock can measure it."""
         return self._dialer.active_link(node) is None and not any(
-            it.is_connected for it in self._sources(node)
+            source.is_connected for source in self._sources(node)
         )
 
     def _forget(self, peer: NodeId) -> None:
@@ -224,7 +224,7 @@ class SharedClocks(Component):
             if neighbor.contact != Contact.DEAD:
                 lacking.discard(node)
             if neighbor.contact == Contact.LINKED and (relay := all_contacts.get(node)) and relay.relays:
-                lacking -= {it for it, far in relay.members.items() if far.contact == Contact.LINKED}
+                lacking -= {node for node, far in relay.members.items() if far.contact == Contact.LINKED}
         return lacking
 
 

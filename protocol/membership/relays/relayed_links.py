@@ -119,8 +119,8 @@ class RelayedLinks(Component):
     def end_turn(self, turn: Turn) -> None:
         if self._overlay.has_new_demand:
             self._overlay.has_new_demand, self._check_s = False, inf
-            missing = sorted(it for it in self._needed(turn) if self._dialer.active_link(it) is None)
-            self._pending = {node: it for node, it in self._pending.items() if node in missing}
+            missing = sorted(node for node in self._needed(turn) if self._dialer.active_link(node) is None)
+            self._pending = {node: request for node, request in self._pending.items() if node in missing}
             for node in missing:
                 self._request_link(turn, node)
 
@@ -134,13 +134,13 @@ class RelayedLinks(Component):
         break this ring, but may hold writes of its own, so it sorts last.
         """
         members, me, routes = self._membership.table.members, self._keys.node_id, self._overlay.routes
-        if self._config.is_witness or all(members[it].record.passes_on_writes for it in routes.values()):
+        if self._config.is_witness or all(members[node].record.passes_on_writes for node in routes.values()):
             return set()
         ring = sorted(
-            (not it.record.passes_on_writes, node < me, node)
-            for node, it in members.items()
-            if (node in routes and not it.record.witness)
-            or (self._dialer.direct_link(node) and it.record.passes_on_writes)
+            (not member.record.passes_on_writes, node < me, node)
+            for node, member in members.items()
+            if (node in routes and not member.record.witness)
+            or (self._dialer.direct_link(node) and member.record.passes_on_writes)
         )
         return {node for _, _, node in ring[:2] if node in routes}
 
@@ -167,7 +167,7 @@ class RelayedLinks(Component):
         """Ask a relay, and after each failure the next one."""
         now_s, pending = turn.now.mono_s, self._pending.get(node)
         relays = self._membership.routes.relays_to(self._membership.table.members[node])
-        links = [active.link for it in relays if (active := self._dialer.direct_link(it))]
+        links = [active.link for relay in relays if (active := self._dialer.direct_link(relay))]
         if (joining := self._joining.get(node)) and joining[0] in links and now_s < joining[1]:
             self._check_s = min(self._check_s, joining[1])
             return

@@ -72,14 +72,14 @@ class Routes:
         return bool(self._sites) or not self.is_behind_nat
 
     def on_neighbors(self, peer: NodeId, run: int, message: Neighbors) -> None:
-        members = {NodeId(it.node): it for it in message.members}
+        members = {NodeId(neighbor.node): neighbor for neighbor in message.members}
         self.peer_contacts[peer] = PeerContacts(run, members, message.relays, frozenset(message.unserved))
         own = members.get(self._me)
         is_dialable = own.is_dialable if own is not None and own.run == self._run else None
         if is_dialable:
             self._cannot_dial_back.pop(peer, None)
         elif is_dialable is False:
-            linked = {node for node, it in members.items() if it.contact == Contact.LINKED}
+            linked = {node for node, neighbor in members.items() if neighbor.contact == Contact.LINKED}
             known = self._cannot_dial_back.get(peer, set()) | linked
             self._cannot_dial_back[peer] = known & self._table.members.keys()
 
@@ -135,17 +135,19 @@ class Routes:
         if not self.may_be_indirect(member) or member.record.protocol_max < RELAYS_SINCE:
             return []
         contacts = self.contacts_with(member)
-        relays = sorted(it for it in contacts if contacts[it] == Contact.LINKED and self._serves(it, member))
-        return [it for it in relays if not self._table.members[it].record.is_metered] or relays
+        relays = sorted(
+            node for node in contacts if contacts[node] == Contact.LINKED and self._serves(node, member)
+        )
+        return [relay for relay in relays if not self._table.members[relay].record.is_metered] or relays
 
     def refresh(self, now_s: float) -> None:
         """Choose the relay of each indirect peer. A peer that has lost its last one is dialed again at once."""
         overlay, members = self._dialer.overlay, self._table.members
-        present = [it for it in members.values() if it.state is not MemberState.LEFT]
+        present = [member for member in members.values() if member.state is not MemberState.LEFT]
         self._update_sites()
         self._update_is_behind_nat()
         self.has_nat = overlay.is_mesh and (
-            self.is_behind_nat or any(it.record.is_behind_nat for it in present)
+            self.is_behind_nat or any(member.record.is_behind_nat for member in present)
         )
         before, overlay.routes = overlay.routes, {}
         for member in present if self.has_nat else ():
@@ -171,16 +173,17 @@ class Routes:
         ]
         if links:
             members = [
-                Neighbor(it.node, it.run, contact, it.is_dialable, it.clock_ms) for it, contact in contacts
+                Neighbor(member.node, member.run, contact, member.is_dialable, member.clock_ms)
+                for member, contact in contacts
             ]
-            members.sort(key=lambda it: (it.contact, it.node))
+            members.sort(key=lambda neighbor: (neighbor.contact, neighbor.node))
             unserved = self._unserved_peers()
             for relays, group in (
-                (self.relays, [it for it in links if it not in unserved]),
+                (self.relays, [link for link in links if link not in unserved]),
                 (False, [*unserved]),
             ):
                 message = Neighbors(members[:NEIGHBORS_MAX], relays, [*unserved.values()])
-                if outdated := [it for it in group if self._sent.get(it) != message]:
+                if outdated := [link for link in group if self._sent.get(link) != message]:
                     self._sent |= dict.fromkeys(outdated, message)
                     turn.send(outdated, message)
 
@@ -238,7 +241,7 @@ class Routes:
         """
         self.is_behind_nat = False
         for peer, contacts in list(self._cannot_dial_back.items()):
-            if any(self._is_member(it) and not self._table.members[it].direct_run for it in contacts):
+            if any(self._is_member(node) and not self._table.members[node].direct_run for node in contacts):
                 self.is_behind_nat = True
             elif not self._is_member(peer):
                 del self._cannot_dial_back[peer]

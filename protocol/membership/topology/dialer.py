@@ -270,7 +270,9 @@ class Dialer:
     def echoes(self, peers: Iterable[NodeId], now_s: float) -> list[Echo]:
         """Return an echo (receipt) for the last heartbeat of each of `peers`, as many as fit into a heartbeat."""
         linked = [
-            (it, active) for it in sorted(peers) if (active := self.active_link(it)) and active.timestamp_ms
+            (peer, active)
+            for peer in sorted(peers)
+            if (active := self.active_link(peer)) and active.timestamp_ms
         ]
         return [active.echo(node, now_s) for node, active in linked[:HEARTBEAT_ECHOES_MAX]]
 
@@ -350,7 +352,11 @@ class Dialer:
 
     def _knock_s(self, member: Member | None, table: MemberTable) -> float:
         """Return `Dial.knock_s` for a search. A hub of an older version answers no knock, and needs handshakes."""
-        hubs = [member] if member else [it for it in table.members.values() if not it.record.is_behind_nat]
+        hubs = (
+            [member]
+            if member
+            else [other for other in table.members.values() if not other.record.is_behind_nat]
+        )
         answers = all(hub.record.protocol_max >= KNOCKS_SINCE for hub in hubs)
         return UNANSWERED_HANDSHAKE_S if answers else self._config.redial_min_s
 
@@ -418,9 +424,9 @@ class Dialer:
         is_growing = bool(self.by_link) and self.throttle.is_growing(now_s)
         self._is_throttled = False
         due = [
-            (node, it)
-            for node, it in self.by_node.items()
-            if isinstance(it, ScheduledDial) and it.dial_s <= now_s
+            (node, state)
+            for node, state in self.by_node.items()
+            if isinstance(state, ScheduledDial) and state.dial_s <= now_s
         ]
         for node, contact in sorted(due):
             member = table.find(node)

@@ -87,7 +87,7 @@ def current_reports(
     The report of a whole directory also gets a checksum (in `subtotals`) for each of `subdirectories`, and for each
     subdirectory that the reports name.
     """
-    data = subtotals_request([*subdirectories, *(it.get("subdirectory", "") for it in stored)])
+    data = subtotals_request([*subdirectories, *(report.get("subdirectory", "") for report in stored)])
     return confirm_directories(stored, request_reports(node, "files", topic_of(keyspace), data))
 
 
@@ -140,7 +140,9 @@ class FilesStatusResponder:
                 in ("files", "total", "changed_ms", "is_emptied", *OUT_OF_SYNC_FIELDS, *PROGRESS_FIELDS)
             }
             fields |= {"node": self._bridge.name, "place": self._bridge.location}
-            asked = [set(it.data.split(b"\0", SUBTOTALS_MAX)) if it.data else set() for it in requests]
+            asked = [
+                set(event.data.split(b"\0", SUBTOTALS_MAX)) if event.data else set() for event in requests
+            ]
             totals = subtotals(set().union(*asked)) if any(asked) else {}
             for request, paths in zip(requests, asked, strict=True):
                 own = {path.decode(errors="replace"): totals[path] for path in paths & totals.keys()}

@@ -36,7 +36,7 @@ class DatabaseReport:
         """Return the fields of the report, and log new warnings."""
         databases = self._rules.databases
         in_use = sorted(
-            display_path(it) for it in databases.in_use() if not self._rules.is_ignored(it, False)
+            display_path(path) for path in databases.in_use() if not self._rules.is_ignored(path, False)
         )
         for name in in_use:
             if name not in self._warned:
@@ -71,6 +71,12 @@ def database_notes(directory: dict[str, Any]) -> list[str]:
     """Return the lines about databases for `files status`. Reports of version 0.3 lack the fields."""
     node = directory["node"]
     return [
-        *(f"left to `sql keep` or `sql sync` on {node}: {it}" for it in directory.get("databases", ())),
-        *(f"warning on {node}: {in_use_warning(it)}" for it in directory.get("databases_in_use", ())),
+        *(
+            f"left to `sql keep` or `sql sync` on {node}: {database}"
+            for database in directory.get("databases", ())
+        ),
+        *(
+            f"warning on {node}: {in_use_warning(database)}"
+            for database in directory.get("databases_in_use", ())
+        ),
     ]

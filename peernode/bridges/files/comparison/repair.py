@@ -28,7 +28,7 @@ def repair(
         )
     repaired, failures = [], {}
     with replacer.writing():
-        for path in write_order({it: not current_body(store.read([it])[it]).kind for it in paths}):
+        for path in write_order({path: not current_body(store.read([path])[path]).kind for path in paths}):
             body = current_body(store.read([path])[path])
             try:
                 if not difference(current := replacer.read(path), body):

@@ -130,11 +130,11 @@ class FileHasher:
     def step(self, count: int) -> bool:
         """Hash up to `count` chunks, and return whether the file is done. Raises OSError, also if it has changed."""
         with self._directory.open_file(self.path) as file:
-            chunks = [chunk_of(it) for it in islice(read_chunks(file, self.offset), count)]
+            chunks = [chunk_of(content) for content in islice(read_chunks(file, self.offset), count)]
         if not chunks or self._directory.signature(self.path) != self.signature:
             raise UnsupportedPath(CHANGED_REASON)
         self._chunks += chunks
-        self.offset += sum(it.size for it in chunks)
+        self.offset += sum(chunk.size for chunk in chunks)
         if self.offset < size_of(self.signature):
             return False
         self._directory.remember(self.path, self.signature, LargeContent(reference_of(self._chunks).packed))
@@ -244,10 +244,12 @@ class FileScrubber:
             return []
         self._large_files.step(now_s)
         if self._blobs and not self._unconfirmed and now_s >= self._next_round_s:
-            self._unconfirmed = [path for path, it in self._state_db.records.items() if it.local.large_size]
+            self._unconfirmed = [
+                path for path, record in self._state_db.records.items() if record.local.large_size
+            ]
             self._next_round_s = now_s + PASS_INTERVAL_S
         self._remaining = self._remaining or [
-            path for path, it in self._state_db.records.items() if it.local.kind != ABSENT
+            path for path, record in self._state_db.records.items() if record.local.kind != ABSENT
         ]
         paths = list(filter(is_in_sync, self._remaining[-FILES_SCRUBBED_PER_S:]))
         del self._remaining[-FILES_SCRUBBED_PER_S:]

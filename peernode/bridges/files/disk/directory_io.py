@@ -127,7 +127,7 @@ class SyncedDirectory:
     @contextmanager
     def open_nearest_parent(self, path: bytes) -> Iterator[int]:
         """Open the deepest existing directory above `path`, to create a file in it."""
-        nearest = next(it for it in parents_of(path) if not it or self.is_directory(it))
+        nearest = next(parent for parent in parents_of(path) if not parent or self.is_directory(parent))
         with self._open_writable_parent(nearest and nearest + b"/") as (parent, _):
             yield parent
 
@@ -310,7 +310,7 @@ class SyncedDirectory:
 
         Otherwise a power cut could undo a change, and the result would be mistaken for a local edit.
         """
-        directories = sorted({it for path in self._unsynced for it in parents_of(path)})
+        directories = sorted({parent for path in self._unsynced for parent in parents_of(path)})
         is_batch = is_worth_batching(len(directories))
         with ExitStack() as stack:
             files = {}

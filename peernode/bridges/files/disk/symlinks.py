@@ -36,7 +36,7 @@ def portable_target(root: bytes, path: bytes, target: bytes) -> bytes:
     while True:
         if target:
             location = b"/" if target.startswith(b"/") else location
-            remaining += [it for it in reversed(target.split(b"/")) if it not in (b"", b".")]
+            remaining += [part for part in reversed(target.split(b"/")) if part not in (b"", b".")]
             target = b""
         is_inside = (location + b"/").startswith(root + b"/")
         if not remaining:

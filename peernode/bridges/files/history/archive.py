@@ -146,7 +146,7 @@ class Archive:
         self.path, self.age_s, self._log = path, age_s, log
         self.problem = self.loss = self._last_logged = ""
         self._pins = Pins(0)
-        self._files: dict[Usage, dict[str, ArchiveFile]] = {it: {} for it in Usage}
+        self._files: dict[Usage, dict[str, ArchiveFile]] = {usage: {} for usage in Usage}
         """The archive's files, oldest first."""
         self._bytes = dict.fromkeys(Usage, 0)
         self._listed_ns = -1
@@ -167,7 +167,9 @@ class Archive:
 
     def add(self, versions: Sequence[tuple[KeptVersion, bytes]]) -> bool:
         """Store versions durably, with the contents of those that are not large. Return whether that succeeded."""
-        versions = [it for it in versions if self._last_kept.get(it[0].path) != it[0].undated]
+        versions = [
+            version for version in versions if self._last_kept.get(version[0].path) != version[0].undated
+        ]
         if not versions:
             return True
         arrivals = (ARRIVALS, PathState(), 0, [version.arrived_ms for version, _ in versions], "", False)
@@ -279,11 +281,11 @@ class Archive:
             last = Reading(newest_s or changed_s, changed_s)
             self._clock = AgeClock(self.path.with_suffix(".clock"), last, self._downtime_s_max)
         self._clock.advance_to(newest_s)
-        self._files, self._bytes = {it: {} for it in Usage}, dict.fromkeys(Usage, 0)
+        self._files, self._bytes = {usage: {} for usage in Usage}, dict.fromkeys(Usage, 0)
         self._pins = Pins(self._clock.now_s())
         for name, *_ in sorted(files):
             self._pin(name)
-        for name, usage, file in sorted(files, key=lambda it: it[2]):
+        for name, usage, file in sorted(files, key=lambda file: file[2]):
             if file.created_s > (now_s := self._clock.now_s()):  # by a wall clock that was ahead
                 with suppress(FileNotFoundError):
                     self._date(name)
@@ -299,7 +301,7 @@ class Archive:
         bytes_max = self._bytes_max(0)
         while sum(self._bytes.values()) - self._bytes[Usage.PINNED] > bytes_max:
             is_crowded = self._bytes[Usage.HEADER] > bytes_max * HEADERS_SHARE
-            usage = Usage.HEADER if is_crowded else next(it for it in Usage if self._files[it])
+            usage = Usage.HEADER if is_crowded else next(usage for usage in Usage if self._files[usage])
             name, file = next(iter(self._files[usage].items()))
             self._drop(usage, keeps_header=usage is Usage.SMALL)
             if name in self._pins.since_s:
@@ -323,7 +325,7 @@ class Archive:
                 with suppress(FileNotFoundError):
                     self._register(*classified(name, (self.path / name).lstat()), may_pin=False)
             for usage, files in self._files.items():
-                self._files[usage] = dict(sorted(files.items(), key=lambda it: it[1]))
+                self._files[usage] = dict(sorted(files.items(), key=lambda file: file[1]))
 
     def _mark(self, suffix: str, time_s: float) -> None:
         if time_s > marked_s(self.path, suffix):
@@ -387,9 +389,9 @@ def content_name(summary: PathState) -> str:
 
 def read_archive(path: Path, damaged: list[Path]) -> Iterator[ArchivedVersion]:
     """Yield the versions in an archive, oldest first, and add unreadable segments to `damaged`. Raises OSError."""
-    names = {it.name for it in path.iterdir()}
+    names = {child.name for child in path.iterdir()}
     matches = filter(None, map(SEGMENT_NAME.fullmatch, names))
-    for match in sorted(matches, key=lambda it: (not it[4], it[0])):
+    for match in sorted(matches, key=lambda match: (not match[4], match[0])):
         yield from read_segment(path, match, names, damaged)
 
 

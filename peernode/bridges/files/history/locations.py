@@ -102,7 +102,11 @@ def expire_others(own: Path, log: Callable[[str], None]) -> None:
 
 
 def other_histories(own: Path) -> Iterator[Path]:
-    return (it for it in sorted(histories_path().glob("*.history")) if it != own and has_versions(it))
+    return (
+        history
+        for history in sorted(histories_path().glob("*.history"))
+        if history != own and has_versions(history)
+    )
 
 
 def has_versions(path: Path) -> bool:

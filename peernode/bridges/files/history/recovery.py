@@ -69,14 +69,14 @@ def choose(history: History, scope: bytes, before_ms: int | None) -> Choice:
     counting those that a recovery has replaced, so that a second recovery does not undo the first.
     """
     chosen, unknown, skipped = choice = Choice({}, {}, {})
-    for path in sorted(it for it in history if is_within(it, [scope])):
+    for path in sorted(path for path in history if is_within(path, [scope])):
         versions = without_gaps(history[path])
         if before_ms is None:
-            kept = next((it for it in reversed(versions) if not it.version.is_undo), None)
+            kept = next((version for version in reversed(versions) if not version.version.is_undo), None)
         elif reason := gap_reason(history[path], before_ms):
             unknown[path] = reason
             continue
-        elif kept := next((it for it in versions if it.at_ms >= before_ms), None):
+        elif kept := next((version for version in versions if version.at_ms >= before_ms), None):
             if kept.version.since_ms >= before_ms:
                 skipped[path] = TOO_NEW_REASON
                 continue
@@ -84,7 +84,11 @@ def choose(history: History, scope: bytes, before_ms: int | None) -> Choice:
             kept = versions[-1] if versions[-1].version.summary.kind != DIRECTORY else None
         if not kept:
             continue
-        if all(chosen[it].version.summary.kind == DIRECTORY for it in parents_of(path) if it in chosen):
+        if all(
+            chosen[parent].version.summary.kind == DIRECTORY
+            for parent in parents_of(path)
+            if parent in chosen
+        ):
             chosen[path] = kept
         else:
             skipped[path] = BELOW_FILE_REASON
@@ -93,7 +97,9 @@ def choose(history: History, scope: bytes, before_ms: int | None) -> Choice:
 
 def by_arrival(entries: list[ArchivedVersion]) -> list[ArchivedVersion]:
     """Return a path's old versions, dated by when this machine had them instead of by their writers' clocks."""
-    entries = [it for it in entries if it.version.summary.kind != ABSENT or it.version.arrived_ms]
+    entries = [
+        version for version in entries if version.version.summary.kind != ABSENT or version.version.arrived_ms
+    ]
     redated = []
     for last, kept in zip([None, *entries], entries, strict=False):
         since_ms, until_ms = kept.version.since_ms, kept.arrived_ms
@@ -111,13 +117,15 @@ def clock_warnings(
 
     For such a path, the writer's timestamp and the time of arrival here lie on different sides of `before_ms`.
     """
-    for path in sorted(it for it in history if is_within(it, [scope])):
+    for path in sorted(path for path in history if is_within(path, [scope])):
         entries = history[path] if path in choice.versions else without_gaps(history[path])
         if late := [
-            why for it in entries if (why := late_arrival_warning(it.at_ms, it.arrived_ms, before_ms))
+            why
+            for version in entries
+            if (why := late_arrival_warning(version.at_ms, version.arrived_ms, before_ms))
         ]:
             doubt = late[-1]
-        elif any(it.arrived_ms < before_ms <= it.at_ms - GAP_MS_MIN for it in entries):
+        elif any(version.arrived_ms < before_ms <= version.at_ms - GAP_MS_MIN for version in entries):
             doubt = WRONG_CLOCK_WARNING
         else:
             continue
@@ -126,13 +134,18 @@ def clock_warnings(
 
 def without_gaps(entries: Iterable[ArchivedVersion]) -> list[ArchivedVersion]:
     """Return the entries that describe a version, and not only a gap."""
-    return [it for it in entries if it.version.summary.kind != ABSENT]
+    return [version for version in entries if version.version.summary.kind != ABSENT]
 
 
 def gap_reason(entries: list[ArchivedVersion], before_ms: int) -> str:
     """Return why this machine cannot know the version that a path had just before a time, or "" if it can."""
     gap = next(
-        (it.version for it in entries if it.version.certain_ms < before_ms <= it.version.until_ms), None
+        (
+            version.version
+            for version in entries
+            if version.version.certain_ms < before_ms <= version.version.until_ms
+        ),
+        None,
     )
     if gap is None:
         return ""
@@ -150,8 +163,10 @@ def is_part_of_accident(replacer: Replacer, history: History, kept: ArchivedVers
     path = kept.version.path
     if not replacer.directory.signature(path):
         return True
-    earlier = [it for it in without_gaps(history[path]) if it.at_ms < kept.at_ms][-1:]
-    is_undone = any(it.version.summary.has_same_content(replacer.read(path).summary) for it in earlier)
+    earlier = [version for version in without_gaps(history[path]) if version.at_ms < kept.at_ms][-1:]
+    is_undone = any(
+        version.version.summary.has_same_content(replacer.read(path).summary) for version in earlier
+    )
     return kept.at_ms >= last_ms - ACCIDENT_MS and not is_undone
 
 
@@ -173,10 +188,12 @@ def bring_back(replacer: Replacer, history: History, kept: ArchivedVersion, *, d
             deque(chunks, maxlen=0)
             return True
         for parent in reversed(
-            [it for it in parents_of(path) if it and not replacer.directory.signature(it)]
+            [parent for parent in parents_of(path) if parent and not replacer.directory.signature(parent)]
         ):
-            summaries = (it.version.summary for it in reversed(history.get(parent, ())))
-            known = next((it for it in summaries if it.kind == DIRECTORY), PathState(DIRECTORY, mode=0o755))
+            summaries = (version.version.summary for version in reversed(history.get(parent, ())))
+            known = next(
+                (state for state in summaries if state.kind == DIRECTORY), PathState(DIRECTORY, mode=0o755)
+            )
             replacer.replace(parent, PathState(), known)
         replacer.replace(path, current, summary._replace(content=content, modified_ns=time.time_ns()), chunks)
     return True

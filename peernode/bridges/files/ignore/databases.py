@@ -63,7 +63,7 @@ class Databases:
         """
         side = SIDE_FILE.search(path)
         names = (path.removesuffix(LOCK), path[: side.start()]) if side else (path.removesuffix(LOCK),)
-        managed = [it for it in names if self._has_bridge(it)]
+        managed = [name for name in names if self._has_bridge(name)]
         if not managed and not path.endswith(LOCK):
             return False
         self._managed.update(managed)
@@ -92,7 +92,7 @@ class Databases:
 
     def managed(self) -> list[str]:
         """Return the first names of the managed databases."""
-        return [display_path(it) for it in sorted(self._managed)[:REPORTED_NAMES_MAX]]
+        return [display_path(path) for path in sorted(self._managed)[:REPORTED_NAMES_MAX]]
 
     def in_use(self) -> set[bytes]:
         """Return the other databases that a program seems to be using."""

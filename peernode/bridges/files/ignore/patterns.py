@@ -107,7 +107,7 @@ def parse_bracket(glob: bytes, offset: int) -> tuple[bytes, int]:
             break
         offset = item.end()
         if glob[offset : offset + 1] == b"]":
-            listed = b"".join(b"\\x%02x" % it for it in sorted(members))
+            listed = b"".join(b"\\x%02x" % member for member in sorted(members))
             return b"(?!/)[%b%b]" % (b"^" * is_negated, listed), offset + 1
     return NEVER_MATCHES, len(glob)
 
@@ -135,4 +135,4 @@ def join_segments(segments: list[bytes], wildcard: bytes) -> bytes:
     if len(segments) == 1:
         return segments[0]
     first, *middle, last = segments
-    return first + b"".join(b"(?>%b?%b)" % (wildcard, it) for it in middle) + wildcard + last
+    return first + b"".join(b"(?>%b?%b)" % (wildcard, literal) for literal in middle) + wildcard + last

@@ -113,7 +113,9 @@ class IgnoreRules:
     def _file(self, path: bytes) -> IgnoreFile:
         if path not in self._files:
             if len(self._files) >= CACHED_PATHS_MAX:
-                self._files = {it: self._files[it] for it in self._watched & self._files.keys()}
+                self._files = {
+                    other_path: self._files[other_path] for other_path in self._watched & self._files.keys()
+                }
                 self._is_excluded.cache_clear()
             self._files[path] = parse_file(
                 path, b"" if path == self._without else read_ignore_file(self._root, path)

@@ -72,8 +72,10 @@ class LargeFiles:
 
     def progress(self) -> tuple[int, int]:
         """Return the bytes done and remaining, counted since the last time that there was no transfer."""
-        done = sum(min(it.bytes_done, it.size - 1) for it in self._transfers.values())
-        return self._completed_bytes + done, sum(it.size for it in self._transfers.values()) - done
+        done = sum(min(transfer.bytes_done, transfer.size - 1) for transfer in self._transfers.values())
+        return self._completed_bytes + done, sum(
+            transfer.size for transfer in self._transfers.values()
+        ) - done
 
     def is_advancing(self, path: bytes) -> bool:
         """Return whether a transfer has begun to move the content of `path`."""
@@ -84,7 +86,7 @@ class LargeFiles:
         return path in self._transfers
 
     def is_transferring_below(self, directory: bytes) -> bool:
-        return any(it.startswith(directory + b"/") for it in self._transfers)
+        return any(path.startswith(directory + b"/") for path in self._transfers)
 
     def is_copying(self, path: bytes) -> bool:
         return isinstance(self._transfers.get(path), LocalCopy)
@@ -175,9 +177,10 @@ class LargeFiles:
         if not deleted:
             return set()
         targets = {
-            size_of(it): path
-            for path, it in changed.items()
-            if is_large_file(it) and it[1:2] != (self._state_db.get(path).signature or ())[1:2]  # a new inode
+            size_of(signature): path
+            for path, signature in changed.items()
+            if is_large_file(signature)
+            and signature[1:2] != (self._state_db.get(path).signature or ())[1:2]  # a new inode
         }
         # A target that has replaced the source's directory cannot be written until the source is gone.
         sources = {
@@ -186,7 +189,9 @@ class LargeFiles:
             if size in targets and targets[size] not in parents_of(path)
         }
         waiting = sources | (deleted.keys() - ready)
-        return sources | {it for path in waiting for it in parents_of(path) if changed.get(it) == ()}
+        return sources | {
+            parent for path in waiting for parent in parents_of(path) if changed.get(parent) == ()
+        }
 
     def _result(self, wanted: TransferT) -> TransferT:
         current = self._transfers.get(wanted.path)

@@ -95,7 +95,7 @@ def unpack_file_version(value: bytes) -> ItemVersion | None:
     version = unpack_version(value)
     if version is None or not is_valid_body(version.body):
         return None
-    past = tuple(it[-ID_BYTES:] if len(it) == LONG_ID_BYTES else it for it in version.past)
+    past = tuple(change[-ID_BYTES:] if len(change) == LONG_ID_BYTES else change for change in version.past)
     reference, _ = split_value(value)
     if reference is None:
         return version._replace(past=past)

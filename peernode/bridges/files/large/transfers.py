@@ -116,16 +116,16 @@ class Arrival(Transfer):
     """Waits until the daemon has all chunks of `contents`, since only then does it accept values that name them."""
 
     def __init__(self, path: bytes, contents: list[LargeContent]) -> None:
-        super().__init__(path, sum(it.reference.size for it in contents), contents)
+        super().__init__(path, sum(content.reference.size for content in contents), contents)
         self._contents = contents
 
     def run(self, blobs: Blobs, held: ExitStack, wait_s: float) -> bool:
-        states = [blobs.state(it.reference, wait_s=wait_s) for it in self._contents]
-        self.bytes_done = sum(it.bytes_held for it in states)
+        states = [blobs.state(content.reference, wait_s=wait_s) for content in self._contents]
+        self.bytes_done = sum(state.bytes_held for state in states)
         for state in states:
             if state.error and not state.is_complete:
                 raise PeernodeError(state.error, retryable=True)
-        return all(it.is_complete for it in states)
+        return all(state.is_complete for state in states)
 
 
 class Download(Transfer):
@@ -200,7 +200,7 @@ class TransferPool:
 
     def check(self) -> None:
         """Fail if a bug has ended a thread, because its transfer would remain pending for ever."""
-        assert all(it.is_alive() for it in self._threads), "a transfer thread has crashed"
+        assert all(thread.is_alive() for thread in self._threads), "a transfer thread has crashed"
 
     def _enqueue(self, transfer: Transfer) -> None:
         """Queue a transfer further back the longer it has waited, so that missing chunks do not delay new files."""

@@ -119,9 +119,9 @@ class ReloadLoopDetector:
         values = (item.value or b"" for item in node.scan(self._prefix, keyspace=REPORTS_KEYSPACE))
         ids = {value[at : at + ID_BYTES] for value in values for at in range(0, len(value), ID_BYTES)}
         old_nodes = {
-            it["node"]
-            for it in read_reports(node, "files")
-            if it["keyspace"] == keyspace and "problems" not in it
+            report["node"]
+            for report in read_reports(node, "files")
+            if report["keyspace"] == keyspace and "problems" not in report
         }
         return all(
             version.change[:ID_BYTES] in ids

@@ -38,8 +38,8 @@ class GrantedSubdirectories:
         self._ignore_rules = ignore_rules
         self._may_ask = not (bridge.is_read_only or bridge.is_on_leaf)
         names = (name for name, value in state_db.meta.items() if value and name.startswith(PAUSED))
-        paths = (bytes.fromhex(it.removeprefix(PAUSED)) for it in names)
-        self.paused = {it: self._message(it) for it in paths}
+        paths = (bytes.fromhex(name.removeprefix(PAUSED)) for name in names)
+        self.paused = {path: self._message(path) for path in paths}
 
     def read(self) -> set[bytes]:
         """Return the subdirectories for which users have grants, or none if this process does not list users.
@@ -51,29 +51,39 @@ class GrantedSubdirectories:
             while self._may_ask and (
                 users := self._bridge.node.call("user.list", after=after, limit=USERS_PER_PAGE)
             ):
-                grants = (it for user in users for it in user["grants"])
-                prefixes.update(it["prefix"] for it in grants if it["keyspace"] == self._bridge.keyspace)
+                grants = (grant for user in users for grant in user["grants"])
+                prefixes.update(
+                    grant["prefix"] for grant in grants if grant["keyspace"] == self._bridge.keyspace
+                )
                 after = users[-1]["name"]
         except PeernodeError as error:
             if error.code not in ("not_allowed", "invalid", "unknown_method"):
                 raise
             self._may_ask = False
-        return {it[:-1] for it in prefixes if it.endswith(b"/") and is_safe_path(it[:-1])}
+        return {prefix[:-1] for prefix in prefixes if prefix.endswith(b"/") and is_safe_path(prefix[:-1])}
 
     def refilled(self) -> set[bytes]:
         """Return the subdirectories that were paused for being empty, and have a file again."""
-        return {it for it in self.paused if self._has_files(it)}
+        return {subdirectory for subdirectory in self.paused if self._has_files(subdirectory)}
 
     def check(self, missing: Iterable[bytes], refilled: set[bytes]) -> set[bytes]:
         """Pause the granted subdirectories that the `missing` paths leave empty, and resume the `refilled` ones.
 
         Call it before the deletes are merged. Returns the subdirectories whose state has changed.
         """
-        deleted = (it for it in missing if self._state_db.get(it).local.kind != ABSENT)
-        parents = {it for path in deleted for it in parents_of(path) if it} if self._may_ask else set()
-        empty = (self.paused.keys() - refilled) | {it for it in parents if not self._has_files(it)}
+        deleted = (path for path in missing if self._state_db.get(path).local.kind != ABSENT)
+        parents = (
+            {parent for path in deleted for parent in parents_of(path) if parent} if self._may_ask else set()
+        )
+        empty = (self.paused.keys() - refilled) | {
+            parent for parent in parents if not self._has_files(parent)
+        }
         granted = empty and empty & self.read()
-        paused = {it for it in granted if it in self.paused or self._had_files(it)}
+        paused = {
+            subdirectory
+            for subdirectory in granted
+            if subdirectory in self.paused or self._had_files(subdirectory)
+        }
         for path in (changed := paused ^ self.paused.keys()):
             self._state_db.set_meta(PAUSED + path.hex(), path in paused)
             if path in paused:
@@ -93,7 +103,7 @@ class GrantedSubdirectories:
         """
         files = recorded_files(self._state_db, self._ignore_rules, path + b"/")
         at_least = 2 if self._exists(path) else 1
-        trusted = (it for it in files if not self._state_db.get(it).distrust)
+        trusted = (file for file in files if not self._state_db.get(file).distrust)
         return len(list(islice(trusted, at_least))) == at_least
 
     def _exists(self, path: bytes) -> bool:

@@ -39,8 +39,8 @@ def recorded_files(state_db: StateDb, ignore_rules: IgnoreRules, prefix: bytes =
     """Yield the state database's files whose paths start with `prefix`, except ignore files and ignored files."""
     return (
         path
-        for path, it in state_db.records.items()
-        if path.startswith(prefix) and it.local.kind not in (ABSENT, DIRECTORY)
+        for path, record in state_db.records.items()
+        if path.startswith(prefix) and record.local.kind not in (ABSENT, DIRECTORY)
         if not is_ignore_file(path) and not ignore_rules.is_ignored(path, False)
     )
 

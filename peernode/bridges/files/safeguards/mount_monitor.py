@@ -69,7 +69,9 @@ class VolumeMonitor:
             and (path := point[len(self._root) + 1 :])
             and not is_ignored(path, True)
         }
-        recorded = {path: it for path, it in self._state_db.volumes.items() if not is_ignored(path, True)}
+        recorded = {
+            path: volume for path, volume in self._state_db.volumes.items() if not is_ignored(path, True)
+        }
         is_resumed = bool(self._directory.signature(RESUME_FILE))
         if (recorded, current) == self._checked and not is_resumed:
             return False
@@ -116,9 +118,9 @@ class VolumeMonitor:
     def _has_all_files(self, mount_point: bytes, *, is_mounted: bool) -> bool:
         """Whether the files were copied to the new volume, so that the change of the mount hides nothing."""
         recorded_states = {
-            path: it.local
-            for path, it in self._state_db.records.items()
-            if is_within(path, [mount_point]) and it.local.kind != ABSENT
+            path: record.local
+            for path, record in self._state_db.records.items()
+            if is_within(path, [mount_point]) and record.local.kind != ABSENT
         }
         with suppress(OSError):
             return (is_mounted or len(recorded_states) > 1) and all(
@@ -169,7 +171,9 @@ class MountTable:
             self._mounts = None  # if reading fails, the next call tries again
             with open(MOUNT_TABLE, "rb") as table:  # noqa: PTH123
                 lines = [line.split(b" ") for line in table]
-            self._mounts = {unescape(it[4]): os.fsdecode(it[it.index(b"-", 6) + 1]) for it in lines}
+            self._mounts = {
+                unescape(fields[4]): os.fsdecode(fields[fields.index(b"-", 6) + 1]) for fields in lines
+            }
         return self._mounts
 
 

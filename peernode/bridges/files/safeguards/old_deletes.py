@@ -70,11 +70,15 @@ class DirectoryStore(VersionStore):
         stored = super().read(keys)
         records = {path: self._state_db.get(path) for path in stored}
         known = {
-            path: it
+            path: version
             for path, record in records.items()
-            if (it := lost_incoming(record, stored[path]) or known_version(record))
+            if (version := lost_incoming(record, stored[path]) or known_version(record))
         }
-        unknown = [path for path, it in records.items() if path not in known and (it.distrust or it.outgoing)]
+        unknown = [
+            path
+            for path, record in records.items()
+            if path not in known and (record.distrust or record.outgoing)
+        ]
         stored = self.forgotten.complete(stored, known, unknown)
         doubtful = [] if self._is_read_only else self._doubtful_conflicts(stored)
         return stored | {path: stored[path]._replace(doubt=MAYBE_RECREATED) for path in doubtful}
@@ -86,16 +90,25 @@ class DirectoryStore(VersionStore):
         """
         paths = [
             path
-            for path, it in stored.items()
-            if not it.doubt and self.forgotten.recreated_roots(it) - self._own_roots(path, it)
+            for path, stored_versions in stored.items()
+            if not stored_versions.doubt
+            and self.forgotten.recreated_roots(stored_versions) - self._own_roots(path, stored_versions)
         ]
         if not (paths and has_all_writes(self._node)):
             return paths
-        return [path for path, it in super().read(paths).items() if it.context != stored[path].context]
+        return [
+            path
+            for path, stored_versions in super().read(paths).items()
+            if stored_versions.context != stored[path].context
+        ]
 
     def _own_roots(self, path: bytes, stored: StoredVersions) -> set[bytes]:
         seen = self._state_db.get(path).seen_changes
-        return {it.history.root for it in stored.versions if it.node == self._name or it.change in seen}
+        return {
+            version.history.root
+            for version in stored.versions
+            if version.node == self._name or version.change in seen
+        }
 
     def is_half_synced(self) -> bool:
         return is_half_synced(self._node, self._keyspace)
@@ -105,7 +118,9 @@ class DirectoryStore(VersionStore):
         if now_s < self.next_s:
             return []
         if not self._selected:
-            times = ((it.stored_ms, path) for path, it in self._deletes(self._state_db.records).items())
+            times = (
+                (version.stored_ms, path) for path, version in self._deletes(self._state_db.records).items()
+            )
             self._selected = self.forgotten.select(times, is_read_only=self._is_read_only)
         deletes = self._deletes(self._selected[-BRIDGE_BATCH_KEYS_MAX:])
         if deletes and self.forgotten.may_remove:
@@ -130,9 +145,11 @@ class DirectoryStore(VersionStore):
                     times_ms[parent] = max(times_ms.get(parent, 0), known.stored_ms)
         keys = {path + b"/" + HORIZON_KEY: path for path in (*times_ms, *removed)}
         contexts = self._horizons.write(
-            VersionWrite(key, new_horizon(max(horizon_ms_of(it), times_ms.get(keys[key], 0))), it.context)
-            for key, it in self._horizons.read(keys).items()
-            if it.versions or keys[key] in times_ms
+            VersionWrite(
+                key, new_horizon(max(horizon_ms_of(stored), times_ms.get(keys[key], 0))), stored.context
+            )
+            for key, stored in self._horizons.read(keys).items()
+            if stored.versions or keys[key] in times_ms
         )
         for key, context in contexts.items():
             if keys[key] in removed:  # the write has merged any siblings, which a delete cannot
@@ -143,11 +160,11 @@ class DirectoryStore(VersionStore):
         records = ((path, self._state_db.get(path)) for path in paths)
         return {
             path: known
-            for path, it in records
-            if it.local.kind == ABSENT
-            and (known := known_version(it))
+            for path, record in records
+            if record.local.kind == ABSENT
+            and (known := known_version(record))
             and known.is_delete
-            and not (it.outgoing or it.incoming)
+            and not (record.outgoing or record.incoming)
         }
 
 

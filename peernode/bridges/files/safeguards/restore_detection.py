@@ -125,9 +125,13 @@ class RestoreDetector:
         is_quiet = not self._waiting and now_s > self._busy_s + QUIET_S
         since_s = now_s - (QUIET_S if is_quiet else EVIDENCE_S_MAX)
         self._observed = {
-            path: it for path, it in self._observed.items() if it.at_s > since_s or path in self._waiting
+            path: change
+            for path, change in self._observed.items()
+            if change.at_s > since_s or path in self._waiting
         }
-        self._restored = {path: it for path, it in self._restored.items() if it[0] > since_s}
+        self._restored = {
+            path: restored for path, restored in self._restored.items() if restored[0] > since_s
+        }
         self._replaced = {path: at_s for path, at_s in self._replaced.items() if at_s > since_s}
 
     def observe(self, path: bytes, signature: StatSignature, now_s: float) -> None:
@@ -180,9 +184,9 @@ class RestoreDetector:
         """
         waiting = self._waiting.intersection(examined)
         evidence = {
-            self._backdated_parent(it)
-            for it in waiting
-            if self._observed[it].change is not PathChange.UNDELETED
+            self._backdated_parent(path)
+            for path in waiting
+            if self._observed[path].change is not PathChange.UNDELETED
         }
         outdated = self._outdated() if ready and self._waiting else set()
         evidence.update(self._evidence_from_outdated(outdated))
@@ -190,11 +194,11 @@ class RestoreDetector:
             self._read_guessed_files()
             candidates = self._evidence_without_new_content()
             self.undecided = directories_of(self._guessed()).intersection(
-                it for it in candidates if it is not None
+                candidate for candidate in candidates if candidate is not None
             )
             evidence.update(candidates - self.undecided)
         restored: dict[bytes, None] = {}
-        for directory in sorted(it for it in evidence if it is not None):
+        for directory in sorted(directory for directory in evidence if directory is not None):
             if not is_within(directory, self._restored) and not is_within(directory, restored):
                 restored[directory] = None
                 self._log(
@@ -205,9 +209,9 @@ class RestoreDetector:
                 )
         if restored:
             self.distrust(restored, Distrust.RESTORED, now_s)
-        for reason in {it for _, it in self._restored.values()}:
-            directories = {path for path, it in self._restored.items() if it[1] is reason}
-            self._mark([it for it in waiting if is_within(it, directories)], reason)
+        for reason in {distrust for _, distrust in self._restored.values()}:
+            directories = {path for path, restored in self._restored.items() if restored[1] is reason}
+            self._mark([path for path in waiting if is_within(path, directories)], reason)
         self._mark(outdated.intersection(ready), Distrust.ROLLBACK)
         self._is_upgrading &= bool(self._waiting)
 
@@ -216,18 +220,18 @@ class RestoreDetector:
 
         The empty path stands for the whole synchronized directory.
         """
-        paths = [it for it in self._state_db.records if is_within(it, directories)]
+        paths = [path for path in self._state_db.records if is_within(path, directories)]
         self._mark(paths, reason)
         self._restored |= dict.fromkeys(directories, (now_s, reason))
         self._recheck(paths)
 
     def _guessed(self) -> set[bytes]:
-        return {path for path, it in self._observed.items() if it.is_guess}
+        return {path for path, change in self._observed.items() if change.is_guess}
 
     def _read_guessed_files(self) -> None:
         """Read the large files in undecided directories for a while, and correct the guesses about them."""
         until_s = time.monotonic() + READ_STEP_S
-        for path in sorted(it for it in self._guessed() if is_within(it, self.undecided)):
+        for path in sorted(path for path in self._guessed() if is_within(path, self.undecided)):
             observed, change = self._observed[path], None
             if not self._hasher or (self._hasher.path, self._hasher.signature) != (path, observed.signature):
                 self._hasher = FileHasher(self._synced_dir, path, observed.signature)
@@ -244,9 +248,9 @@ class RestoreDetector:
     def _mark(self, paths: Iterable[bytes], reason: Distrust) -> None:
         records = ((path, self._state_db.get(path)) for path in paths)
         self._state_db.update(
-            (path, it._replace(distrust=reason))
-            for path, it in records
-            if not it.distrust or reason < it.distrust
+            (path, record._replace(distrust=reason))
+            for path, record in records
+            if not record.distrust or reason < record.distrust
         )
 
     def _classify(self, path: bytes, signature: StatSignature, record: PathRecord) -> PathChange | None:
@@ -368,8 +372,10 @@ class RestoreDetector:
 
     def _outdated(self) -> set[bytes]:
         """Return the outdated files, except those that were renamed within the directory, such as a conflict copy."""
-        before = (it.before for it in self._observed.values() if it.change is not PathChange.COPIED)
-        sources = {it.signature[1:-1]: it.local for it in before if it.signature}
+        before = (
+            change.before for change in self._observed.values() if change.change is not PathChange.COPIED
+        )
+        sources = {record.signature[1:-1]: record.local for record in before if record.signature}
         outdated = self._paths_with(PathChange.OUTDATED)
         for path in list(outdated):
             with suppress(OSError):  # the merge reports the error
@@ -406,7 +412,7 @@ class RestoreDetector:
         and version 0.2 did not record mounts.
         """
         records = (self._state_db.get(directory + b"/" + name) for name in self._names_in(directory))
-        return self._is_upgrading or any(it.local.kind != ABSENT for it in records)
+        return self._is_upgrading or any(record.local.kind != ABSENT for record in records)
 
     def _names_in(self, directory: bytes) -> list[bytes]:
         with suppress(OSError):  # the merge reports the error
@@ -427,7 +433,7 @@ class RestoreDetector:
         return born_ns > max(modified_ns, changed_ns - BACKDATED_NS)
 
     def _paths_with(self, *changes: PathChange) -> set[bytes]:
-        return {path for path, it in self._observed.items() if it.change in changes}
+        return {path for path, change in self._observed.items() if change.change in changes}
 
 
 def directories_of(paths: set[bytes]) -> set[bytes]:
@@ -435,4 +441,4 @@ def directories_of(paths: set[bytes]) -> set[bytes]:
 
 
 def common_directory(paths: set[bytes]) -> bytes:
-    return os.path.commonpath([it.rpartition(b"/")[0] for it in paths])
+    return os.path.commonpath([path.rpartition(b"/")[0] for path in paths])

@@ -53,7 +53,7 @@ def check_target(target: Path) -> None:
         )
     if not target.parent.is_dir():
         raise invalid_error(f"there is no directory {target.parent}", "create it, or correct --to")
-    for database in (str(target).removesuffix(it) for it in SUFFIXES):
+    for database in (str(target).removesuffix(suffix) for suffix in SUFFIXES):
         if database != str(target) and os.path.lexists(database):
             raise invalid_error(
                 f"SQLite would take {target} for a part of {database}", "give --to another name"
@@ -93,7 +93,9 @@ def write_database(
                 first_page = ordinary_header(page, state)
             else:
                 write_all(file, page, (number - 1) * size)
-        written = (page_checksum(it + 1, os.pread(file, size, it * size)) for it in range(1, state.pages))
+        written = (
+            page_checksum(index + 1, os.pread(file, size, index * size)) for index in range(1, state.pages)
+        )
         if reduce(xor, written, page_checksum(1, first_page)) != state.total:
             raise PeernodeError(
                 "the recovered pages do not match the checksum of their state, so no file was written",
@@ -118,12 +120,12 @@ def await_image(store: SentStore, listener: ProgressListener) -> str:
     """
     bytes_held, progress_s = 0, time.monotonic()
     while editions := store.editions():
-        states = (store.blobs().state(it.base.ref, wait_s=2 * POLL_S) for it in editions)
-        if not (awaited := list(takewhile(lambda it: not it.is_complete, states))):
+        states = (store.blobs().state(edition.base.ref, wait_s=2 * POLL_S) for edition in editions)
+        if not (awaited := list(takewhile(lambda blob: not blob.is_complete, states))):
             break
-        if (held := sum(it.bytes_held for it in awaited)) != bytes_held:
+        if (held := sum(blob.bytes_held for blob in awaited)) != bytes_held:
             bytes_held, progress_s = held, time.monotonic()
-        state = next((it for it in awaited if not it.error), awaited[0])
+        state = next((blob for blob in awaited if not blob.error), awaited[0])
         if time.monotonic() - progress_s > (CATCH_UP_S if state.error else ARRIVAL_STALL_S):
             return state.error or "its transfer makes no progress"
         listener(Transfer("receiving", state.bytes_held, state.size - state.bytes_held))
@@ -149,5 +151,7 @@ def write_current(
                     hint="check `peernode sync status`, or try another node",
                 )
             time.sleep(POLL_S)
-        write_database(target, head, ((it, patch.read(it)) for it in range(1, head.pages + 1)), listener)
+        write_database(
+            target, head, ((number, patch.read(number)) for number in range(1, head.pages + 1)), listener
+        )
     return head

@@ -229,7 +229,7 @@ class LocalCopy:
         read_wal, count = unpublished
 
         def save(stored: PageReader) -> Path:
-            return file.save_copy(lambda it: read_wal(it) or stored(it), count)
+            return file.save_copy(lambda number: read_wal(number) or stored(number), count)
 
         if file.is_overwritten and head is not None and head.is_whole:
             with (
@@ -238,7 +238,11 @@ class LocalCopy:
                 PageFetcher(self._page_store, patch, file.on_progress) as fetcher,
             ):
                 if fetcher.fetch(head):
-                    return save(lambda it: patch.read(it) if it <= head.pages else file.read_file_page(it))
+                    return save(
+                        lambda number: (
+                            patch.read(number) if number <= head.pages else file.read_file_page(number)
+                        )
+                    )
         return save(file.read_file_page)
 
     def record_snapshots(self, *snapshots: FileSnapshot) -> None:
@@ -358,7 +362,7 @@ class LocalCopy:
 
     def _report_saved_states(self) -> None:
         directory = self.file.path.parent
-        self._saved_names = [it for it in self._saved_names if os.path.lexists(directory / it)]
+        self._saved_names = [name for name in self._saved_names if os.path.lexists(directory / name)]
         self.problems.pop("saved", None)
         if self._saved_names:
             self.problems["saved"] = (
@@ -374,7 +378,7 @@ class LocalCopy:
         """
         total = self.file.checksums.total
         if self._page_store.has_sender:
-            return max((it for it in self._snapshots if it.total == total), default=None)
+            return max((snapshot for snapshot in self._snapshots if snapshot.total == total), default=None)
         return head.find_ancestor(total, self._snapshots)
 
     def _fetch(self, head: FileHead, ancestor: FileSnapshot | None, was_writer: bool) -> bool:
@@ -494,7 +498,7 @@ class LocalCopy:
         changed since then.
         """
         in_wal = self.file.wal_pages()
-        if not all(it in in_wal for it in patch.checksums if it <= head.pages):
+        if not all(number in in_wal for number in patch.checksums if number <= head.pages):
             self.is_source, self.published_head, self.file.is_overwritten = True, head, True
             self.file.check()
 
@@ -574,7 +578,7 @@ class LocalCopy:
             if not patch.matches(head):
                 return False
             saved = self.file.save_copy(
-                lambda it: patch.read(it) if it in cluster_checksums else read(it), head.pages
+                lambda number: patch.read(number) if number in cluster_checksums else read(number), head.pages
             )
         self._bridge.log(
             f"{self.file.path.name} has changes that were not replicated, as after a crash or a restore. They are "
@@ -647,7 +651,7 @@ class LocalCopy:
                 return False
             if sidecar["of"] != self._owner:
                 return False
-            self._snapshots = [FileSnapshot(*it) for it in sidecar["moments"]]
+            self._snapshots = [FileSnapshot(*moment) for moment in sidecar["moments"]]
             self._salt, self._frames = sidecar.get("salt", ""), sidecar.get("frames", 0)
             self._is_checkpointed = sidecar.get("checkpointed", False)
             self._has_own_snapshots = sidecar.get("own", False)

@@ -62,10 +62,14 @@ class BasePolicy:
 
     def _is_possible(self) -> bool:
         reports = (
-            it for it in read_reports(self._bridge.node, "keep") if it["keyspace"] == self._bridge.keyspace
+            report
+            for report in read_reports(self._bridge.node, "keep")
+            if report["keyspace"] == self._bridge.keyspace
         )
         return (
-            all("transfer" in it for it in reports)  # a bridge of version 0.2 would stop at a base image
+            all(
+                "transfer" in report for report in reports
+            )  # a bridge of version 0.2 would stop at a base image
             and not self._page_store.blobs().unsupported_reason()
             and not self._depends_on_witness()
         )
@@ -73,6 +77,8 @@ class BasePolicy:
     def _depends_on_witness(self) -> bool:
         """Return whether the live voters are a majority only with a witness, which stores keys but no blobs."""
         node = self._bridge.node
-        voters = {it["name"] for it in node.keyspace(self._bridge.keyspace)["voters"]}
-        live = [it for it in node.members() if it["name"] in voters and it["state"] == "alive"]
-        return 2 * sum("witness" not in it["roles"] for it in live) <= len(voters) < 2 * len(live)
+        voters = {voter["name"] for voter in node.keyspace(self._bridge.keyspace)["voters"]}
+        live = [
+            member for member in node.members() if member["name"] in voters and member["state"] == "alive"
+        ]
+        return 2 * sum("witness" not in member["roles"] for member in live) <= len(voters) < 2 * len(live)

@@ -288,8 +288,12 @@ class SqliteFailover:
         self._bridge.log_state(f"waiting for a node that has {self._name}{suffix}")
         if not self._command or time.monotonic() < wait_until_s:
             return False
-        others = (it for it in read_reports(self._node, "keep") if it["keyspace"] == self._bridge.keyspace)
-        return all(it["pages"] <= 1 for it in others)
+        others = (
+            report
+            for report in read_reports(self._node, "keep")
+            if report["keyspace"] == self._bridge.keyspace
+        )
+        return all(report["pages"] <= 1 for report in others)
 
     def _should_be_read_only(self, head: FileHead) -> bool:
         """Return whether the local file should be made read-only while this node lacks the writer lock.

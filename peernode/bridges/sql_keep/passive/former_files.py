@@ -81,7 +81,9 @@ class FormerFiles:
 
     def refresh(self) -> None:
         """Forget the files that are no longer in use."""
-        for file in [file for file, it in self._descriptors.items() if not self._is_in_use(it)]:
+        for file in [
+            file for file, descriptor in self._descriptors.items() if not self._is_in_use(descriptor)
+        ]:
             os.close(self._descriptors.pop(file))
         if time.monotonic() >= self._search_due_s:
             self._search_due_s = time.monotonic() + RECHECK_S

@@ -350,7 +350,7 @@ class PassiveFile:
         """Return the checksums of the first `count` pages of the file, where they differ from the last snapshot."""
         scanned, zeros = self._scan.checksums[:count], bytes(self._scan.page_bytes)
         found = PageMap(self.checksums.differences(scanned))
-        found.update((it, page_checksum(it, zeros)) for it in range(len(scanned) + 1, count + 1))
+        found.update((number, page_checksum(number, zeros)) for number in range(len(scanned) + 1, count + 1))
         return found
 
     def _accept(self, found: PageMap, first_page: bytes, count: int, stamp: Stamp) -> None:
@@ -360,10 +360,10 @@ class PassiveFile:
             raise NoSnapshot
         self._await_end_of_overwrite()
         # SQLite never writes the page that holds its lock bytes.
-        unwritten = (it for it in range(self.page_count + 1, count + 1) if it not in found)
-        found.update([(it, page_checksum(it, bytes(len(first_page)))) for it in unwritten])
+        unwritten = (number for number in range(self.page_count + 1, count + 1) if number not in found)
+        found.update([(number, page_checksum(number, bytes(len(first_page)))) for number in unwritten])
         differing = PageMap(
-            it for it in found.items() if it[0] <= count and it[1] != self.checksums.get(it[0])
+            page for page in found.items() if page[0] <= count and page[1] != self.checksums.get(page[0])
         )
         self.checksums.update(differing, count)
         self.changed.update(differing)

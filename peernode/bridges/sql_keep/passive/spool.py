@@ -43,9 +43,11 @@ class Spool:
         """Return a reader for these pages of the current snapshot. Raises NoSnapshot and OSError."""
         file, size = self._file, self._file.page_bytes
         if self._descriptor is None and len(numbers) * size <= recent_pages.RECENT_BYTES_MAX:
-            return {it: file.read(it) for it in numbers}.__getitem__
+            return {number: file.read(number) for number in numbers}.__getitem__
         descriptor = self._copy(numbers)
-        return lambda it: file.first_page if it == 1 else os.pread(descriptor, size, (it - 1) * size)
+        return lambda number: (
+            file.first_page if number == 1 else os.pread(descriptor, size, (number - 1) * size)
+        )
 
     def hold_database(self) -> Path:
         """Return the path of a database that equals the current snapshot. Raises NoSnapshot and OSError."""
@@ -53,17 +55,19 @@ class Spool:
         descriptor = self._copy(range(1, file.page_count + 1))
         write_all(descriptor, with_header(file.first_page, ROLLBACK_MODE, file.page_count, 1, 1), 0)
         os.ftruncate(descriptor, file.page_count * file.page_bytes)
-        self._checksums = PageMap(it for it in self._checksums.items() if it[0] <= file.page_count)
+        self._checksums = PageMap(page for page in self._checksums.items() if page[0] <= file.page_count)
         return self._path
 
     def _copy(self, numbers: PageSet | range) -> int:
         file, size = self._file, self._file.page_bytes
         if size != self._page_bytes:
             self.close()
-        stale = PageSet(it for it in numbers if self._checksums.get(it) != file.checksums.get(it))
+        stale = PageSet(
+            number for number in numbers if self._checksums.get(number) != file.checksums.get(number)
+        )
         check_room(
             self._path.parent,
-            size * sum(it not in self._checksums for it in stale),
+            size * sum(number not in self._checksums for number in stale),
             f"sending {file.path.name}",
         )
         if self._descriptor is None:

@@ -113,7 +113,7 @@ class WalHolder:
         """Count the connections that have closed the WAL index, and return whether there were new ones."""
         self._inotify = self._inotify or INotify()
         self._inotify.add_watch(self._path.parent, flags.CLOSE_WRITE)
-        closed: int = sum(it.name == f"{self._path.name}-shm" for it in self._inotify.read(timeout=0))
+        closed: int = sum(event.name == f"{self._path.name}-shm" for event in self._inotify.read(timeout=0))
         self._connections += closed
         return closed > 0
 
@@ -135,8 +135,8 @@ def hold(path: Path) -> None:
 
     def is_being_compacted() -> bool:
         """Whether a new database is being written next to this one, as by VACUUM INTO before a rename."""
-        created.extend(it.name for it in directory.read(timeout=0))
-        return any(f"{it}-journal" in created for it in created)
+        created.extend(event.name for event in directory.read(timeout=0))
+        return any(f"{name}-journal" in created for name in created)
 
     def is_replaced() -> bool:
         return tripwire.is_tripped or not is_same_file(path, file)

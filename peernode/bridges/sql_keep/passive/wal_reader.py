@@ -194,11 +194,11 @@ class WalEndFinder:
         def is_copied(number: int, index: int) -> bool:
             return wal.page(index) == os.pread(self._file, wal.page_bytes, (number - 1) * wal.page_bytes)
 
-        if all(is_copied(*it) for it in latest.items() if it[0] <= pages):
+        if all(is_copied(*frame) for frame in latest.items() if frame[0] <= pages):
             return None
         with opened(self._path, "-shm") as file:
             salt, copied, goal = CheckpointProgress.of(file)
-        first = min((it for it in latest.items() if copied <= it[1] < goal), default=None)
+        first = min((frame for frame in latest.items() if copied <= frame[1] < goal), default=None)
         return end if salt == end.salt and first and is_copied(*first) else Obstacle.FOREIGN_WAL
 
     def _recover(self, wal: WalFile) -> WalEnd | None:

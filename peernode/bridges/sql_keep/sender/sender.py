@@ -173,7 +173,12 @@ class Sender:
         if not self._succession.check(editions):
             return f"an application to write to {file.path.name}"
         latest = next(
-            (it for it in editions[:1] if self._state.owns(it.fence) and self._store.has_image(it)), None
+            (
+                edition
+                for edition in editions[:1]
+                if self._state.owns(edition.fence) and self._store.has_image(edition)
+            ),
+            None,
         )
         is_cut_off = self._store.is_cut_off()
         if is_cut_off:
@@ -199,7 +204,7 @@ class Sender:
 
     def _has_seen_all(self, editions: list[Edition]) -> bool:
         """Return whether this sender has written, recovered or saved all versions that the cluster stores."""
-        return all(self._state.has_seen(it.fence, it.records) for it in editions)
+        return all(self._state.has_seen(edition.fence, edition.records) for edition in editions)
 
     def _open_log(self, edition: Edition | None) -> OpenLog | None:
         """Return the log that this process is writing, if `edition` is its stored form and has all its records."""
@@ -236,12 +241,14 @@ class Sender:
             return lowest <= fence < latest.fence and self._state.has_seen(fence, count)
 
         if self._store.is_held_elsewhere(latest):
-            replaced = {it.head.writer for it in self._store.editions() if it.fence < self._state.floor}
+            replaced = {
+                edition.head.writer for edition in self._store.editions() if edition.fence < self._state.floor
+            }
             lowest = self._state.floor if replaced and not self._reaches_all_members(replaced) else 0
             self._store.delete(is_obsolete)
             RefusedWrites(self._bridge).give_up(
                 lambda batch: (
-                    it for it in batch if (at := position_of(it.key, it.value)) and is_obsolete(*at)
+                    item for item in batch if (at := position_of(item.key, item.value)) and is_obsolete(*at)
                 )
             )
             self._confirmed_fence, self._question_due_s, self._question_delay_s = latest.fence, now_s, 0.0
@@ -282,7 +289,9 @@ class Sender:
         """
 
         def is_alone() -> bool:
-            return [it for it in self._store.editions() if it.fence >= self._state.floor] == [latest]
+            return [edition for edition in self._store.editions() if edition.fence >= self._state.floor] == [
+                latest
+            ]
 
         is_due = self._may_adopt_ids and self._confirmed_fence == latest.fence
         if is_due and is_alone() and (prefix := self._lasting_prefix(latest)) and is_alone():
@@ -306,7 +315,9 @@ class Sender:
             return b"t%x-" % (state.term_start or state.term)
         holders = set(self._store.holders(latest))
         if not bridge.is_on_leaf:
-            holders &= {it["name"] for it in bridge.node.sync_status()["peers"] if it.get("compared", True)}
+            holders &= {
+                peer["name"] for peer in bridge.node.sync_status()["peers"] if peer.get("compared", True)
+            }
         if not (holders and self._succession.has_current_view()):
             return None
         self._series = self._files.share_series(self._series, str(bridge.node.status()["run"]))
@@ -318,7 +329,8 @@ class Sender:
         except NotAllowed:
             return True
         return all(
-            it.get("compared", True) if it["state"] == "alive" else it["name"] in may_be_away for it in peers
+            peer.get("compared", True) if peer["state"] == "alive" else peer["name"] in may_be_away
+            for peer in peers
         )
 
     def _free_id(self, editions: list[Edition], image: ImageRecord) -> bytes:
@@ -328,10 +340,15 @@ class Sender:
         rising. The id of the previous sender process is not free, in case that process is still running on a clone of
         this machine.
         """
-        earlier = {it.fence for it in image.inherited[:-2]}
-        taken = {it.id for it in editions}
-        taken |= {it.id for edition in editions for it in edition.image.inherited if it.fence not in earlier}
-        return next(it for number in count() if (it := b"%b%x" % (self._id_prefix, number)) not in taken)
+        earlier = {segment.fence for segment in image.inherited[:-2]}
+        taken = {edition.id for edition in editions}
+        taken |= {
+            segment.id
+            for edition in editions
+            for segment in edition.image.inherited
+            if segment.fence not in earlier
+        }
+        return next(key for number in count() if (key := b"%b%x" % (self._id_prefix, number)) not in taken)
 
     def _prepare_to_inherit(self, edition: Edition) -> PageCache | None:
         """Prepare to continue an earlier process's log, if that is safe, and return its cache of recent pages.
@@ -372,7 +389,7 @@ class Sender:
         file, commit, remaining = self._file, self._commit(), len(self._file.changed)
         numbers = with_progress(file.changed, remaining, file.page_bytes, "storing", file.on_progress)
         while True:
-            pages = {it: read(it) for it in islice(numbers, record_pages_max(file.page_bytes))}
+            pages = {number: read(number) for number in islice(numbers, record_pages_max(file.page_bytes))}
             remaining -= len(pages)
             record = LogRecord(log.fence, list(pages), log.cache.encode(pages), None if remaining else commit)
             self._state.sent[log.fence] = log.records + 1
@@ -415,11 +432,11 @@ class Sender:
         ends with a retryable PeernodeError, so that the next one examines them.
         """
         current = self._store.editions()
-        if any(not self._state.may_replace(it.fence, it.records) for it in current[:1]):
+        if any(not self._state.may_replace(edition.fence, edition.records) for edition in current[:1]):
             raise PeernodeError("changes of another sender have just arrived", retryable=True)
-        if self._state.sent and max(self._state.sent) not in {it.fence for it in current}:
+        if self._state.sent and max(self._state.sent) not in {edition.fence for edition in current}:
             self._take_private_ids()  # this node may have lost rows, so it cannot tell which ids are free
-        stored = {fence for it in editions for fence in it.fences}
+        stored = {fence for edition in editions for fence in edition.fences}
         fence = self._state.add_edition(self._random.getrandbits(RANDOM_BITS), stored)
         self._state.sent[fence] = records = image.inherited[-1].end if image.inherited else 0
         self._succession.save_state()

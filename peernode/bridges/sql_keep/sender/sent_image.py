@@ -40,13 +40,15 @@ class ImageUploader:
         """
         file, size = self._file, self._file.page_bytes
         ranges = chunk_ranges(file.page_count, size)
-        totals = [file.checksums.total_of(it) for it in ranges]
+        totals = [file.checksums.total_of(span) for span in ranges]
         known = self._shared_chunks(blobs, old, totals[0]) | self._stored
-        new_pages = sum(len(it) for it, total in zip(ranges, totals, strict=True) if total not in known)
+        new_pages = sum(len(span) for span, total in zip(ranges, totals, strict=True) if total not in known)
         with blobs.upload(new_pages * size) as upload:
-            missing = set(upload.missing([known[it] for it in totals if it in known]))
-            known = {it: known[it] for it in totals if it in known and known[it] not in missing}
-            needed = (it for it, total in zip(ranges, totals, strict=True) if total not in known)
+            missing = set(upload.missing([known[total] for total in totals if total in known]))
+            known = {
+                total: known[total] for total in totals if total in known and known[total] not in missing
+            }
+            needed = (span for span, total in zip(ranges, totals, strict=True) if total not in known)
             read = self._spool.hold(PageSet(chain.from_iterable(needed))) if self._has_failed else file.read
             self._stored = known
             for numbers, total in zip(ranges, totals, strict=True):
@@ -63,7 +65,7 @@ class ImageUploader:
                 file.on_progress(
                     Transfer("storing", numbers[-1] * size, (file.page_count - numbers[-1]) * size)
                 )
-            if any(it not in known for it in totals):
+            if any(total not in known for total in totals):
                 raise NoSnapshot
             ref = upload.finish(progress=lambda *sizes: file.on_progress(Transfer("sending", *sizes)))
             yield BaseImage(ref, 0, totals)

@@ -86,7 +86,7 @@ class Succession:
             self._reclaim_fences(editions)
         self._unsaved = ""
         unseen = self._unseen(editions)
-        if lacking := next((it for it in unseen if not self._store.has_image(it)), None):
+        if lacking := next((edition for edition in unseen if not self._store.has_image(edition)), None):
             key = quote((IMAGE_PREFIX + lacking.id).decode(errors="replace"))
             self._unsaved = (
                 f"a version from {lacking.head.writer} cannot be saved until its base image arrives; "
@@ -103,7 +103,9 @@ class Succession:
         Otherwise `SenderState.has_seen` tells which ones may be deleted. Once this has succeeded, deleting this
         sender's own versions does not require the node to be in sync again.
         """
-        if not self._was_current or any(not self.state.owns(it.fence) for it in self._store.editions()):
+        if not self._was_current or any(
+            not self.state.owns(edition.fence) for edition in self._store.editions()
+        ):
             if not self.has_current_view():
                 return False
             self._save_unseen(self._store.editions())
@@ -131,20 +133,24 @@ class Succession:
         if self._store.is_cut_off() or is_behind(node, allows_lag=True):
             return False
         try:
-            peers = [it for it in node.sync_status()["peers"] if it["state"] == "alive"]
-            if self._bridge.is_on_leaf and not all(it.get("compared", True) for it in peers):
+            peers = [peer for peer in node.sync_status()["peers"] if peer["state"] == "alive"]
+            if self._bridge.is_on_leaf and not all(peer.get("compared", True) for peer in peers):
                 # That is also so while another member is down, which must not stop the sender.
                 answer = node.call("sync.wait", keyspaces=[], timeout_ms=0)
-                is_lagging = any(it["state"] == "behind" for it in answer["missing"])
+                is_lagging = any(missing["state"] == "behind" for missing in answer["missing"])
                 return not is_lagging and _is_answered(answer)
         except NotAllowed:
             return True
-        is_compared = not peers or any(it.get("compared", True) for it in peers)
-        return is_compared and not any(it["behind"] for it in peers)
+        is_compared = not peers or any(peer.get("compared", True) for peer in peers)
+        return is_compared and not any(peer["behind"] for peer in peers)
 
     def _unseen(self, editions: list[Edition]) -> list[Edition]:
         state = self.state
-        return [it for it in editions if it.fence < state.floor and not state.has_seen(it.fence, it.records)]
+        return [
+            edition
+            for edition in editions
+            if edition.fence < state.floor and not state.has_seen(edition.fence, edition.records)
+        ]
 
     def _save_unseen(self, editions: list[Edition]) -> None:
         """Save, as files, the last version in each log of an earlier sender, unless the local file descends from it.
@@ -201,14 +207,16 @@ class Succession:
         state = self.state
         if self.has_current_view():
             editions = self._store.editions()
-            if blocking := [it for it in editions if max(it.fences) >= FENCE_CEILING]:
+            if blocking := [edition for edition in editions if max(edition.fences) >= FENCE_CEILING]:
                 self._save_unseen(blocking)
                 if self._unseen(blocking):
                     self._report("a forged version could not be saved before it was deleted")
-                fences = {it.fence for it in blocking}
+                fences = {edition.fence for edition in blocking}
                 self._store.delete(lambda fence, _: fence in fences or fence >= FENCE_CEILING)
             else:
-                state.seen |= {it: records for it, records in state.sent.items() if it < FENCE_CEILING}
+                state.seen |= {
+                    fence: records for fence, records in state.sent.items() if fence < FENCE_CEILING
+                }
                 state.sent = {}
                 state.begin_term(highest_fence(editions))
                 self.save_state()
@@ -222,12 +230,12 @@ class Succession:
         state = self.state
         if editions and not (state.sent or state.floor):
             self._adopt_state_of_old_cluster(editions[0])
-        rivals = [it for it in editions if not state.may_replace(it.fence, it.records)]
+        rivals = [edition for edition in editions if not state.may_replace(edition.fence, edition.records)]
         self._rival = ""
         may_send = self.is_admitted or (
             rivals[:1] == editions[:1] and self._file.has_data and not state.is_refused
         )
-        if rivals and may_send and all(self._may_be_from_backup(state, it) for it in rivals):
+        if rivals and may_send and all(self._may_be_from_backup(state, edition) for edition in rivals):
             self._take_over(editions)
         elif rivals and self._file.has_data and (self.may_take_over or self._continues_own(editions[0])):
             if not self.may_take_over:
@@ -404,7 +412,7 @@ class Succession:
 
 def highest_fence(editions: list[Edition]) -> int:
     """Return the highest stored fencing token, which a new sender must exceed so that its versions are preferred."""
-    return max((max(it.fences) for it in editions), default=0)
+    return max((max(edition.fences) for edition in editions), default=0)
 
 
 def _is_answered(caught_up: CaughtUp) -> bool:

@@ -46,7 +46,7 @@ def unpack_base(value: bytes) -> BaseImage | None:
     ref, payload = split_value(value)
     try:
         generation, totals = msgpack.unpackb(payload)
-        are_numbers = all(isinstance(it, int) for it in (generation, *totals))
+        are_numbers = all(isinstance(number, int) for number in (generation, *totals))
         return BaseImage(ref, generation, list(totals)) if ref and are_numbers else None
     except (ValueError, TypeError):
         return None
@@ -77,4 +77,4 @@ def unshared_bytes(base: BaseImage | None, checksums: PageChecksums, page_bytes:
     """Return the size of the chunks that a new full copy of a file would not share with the earlier one, `base`."""
     shared = set(base.totals if base else ())
     ranges = chunk_ranges(len(checksums), page_bytes)
-    return page_bytes * sum(len(it) for it in ranges if checksums.total_of(it) not in shared)
+    return page_bytes * sum(len(span) for span in ranges if checksums.total_of(span) not in shared)

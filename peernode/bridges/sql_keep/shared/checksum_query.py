@@ -41,12 +41,14 @@ def statuses(node: Client) -> list[Report]:
     timeout_s, node.timeout_s = node.timeout_s, min(node.timeout_s, RESPONSE_TIMEOUT_S)
     try:
         # These are read first, so that a copy does not lack a version merely because it was asked earlier.
-        reported = latest_reports(node) if any(it["role"] == RECEIVES for it in stored) else {}
+        reported = latest_reports(node) if any(report["role"] == RECEIVES for report in stored) else {}
         groups: dict[str, list[Report]] = {}
         for bridge in refresh_reports(node, stored, COPIES_AFTER):
             for report in copies_of(node, bridge) if "copies" in bridge else [bridge]:
                 groups.setdefault(report["keyspace"], []).append(report)
-        compared = (name for name, group in groups.items() if not all(it.get("collects") for it in group))
+        compared = (
+            name for name, group in groups.items() if not all(report.get("collects") for report in group)
+        )
         heads = {} if doubts else {name: head_of(node, name, groups[name]) for name in compared}
         for name, group in groups.items():
             for report in group:
@@ -60,7 +62,7 @@ def statuses(node: Client) -> list[Report]:
         for report in group:
             status = status_of(report, heads.get(name), group, now_ms)
             found.append(status | report_fields(report, status, group, reported.get(name)))
-    note_leaf_senders(node, [it for it in found if it["has_sender"] is False])
+    note_leaf_senders(node, [report for report in found if report["has_sender"] is False])
     return found
 
 
@@ -95,7 +97,7 @@ def report_fields(copy: Report, status: Report, group: list[Report], last: Sende
     )
     if copy["role"] != RECEIVES or not copy.get("has_sender"):
         return fields
-    running = next((it["node"] for it in group if it["role"] == SENDS), None)
+    running = next((report["node"] for report in group if report["role"] == SENDS), None)
     fields |= {"has_sender": bool(running or last), "sender": running}
     if running and status["equal"]:
         return fields | {"sender_is_leaf": False, "report_equal": True, "report_age_ms": 0}
@@ -119,9 +121,12 @@ def note_leaf_senders(node: Client, orphans: list[Report]) -> None:
         while after is not None:
             page = node.call("leaf.list", after=after)
             bridges = (
-                it for leaf in page["items"] for it in leaf["bridges"] if it["command"] == COMMANDS["keep"]
+                bridge
+                for leaf in page["items"]
+                for bridge in leaf["bridges"]
+                if bridge["command"] == COMMANDS["keep"]
             )
-            keyspaces.update(it["keyspace"] for it in bridges if it.get("role") != RECEIVES)
+            keyspaces.update(bridge["keyspace"] for bridge in bridges if bridge.get("role") != RECEIVES)
             after = page["next"]
     for status in orphans:
         status["has_sender"] = status["keyspace"] in keyspaces
@@ -159,21 +164,25 @@ def refresh_reports(node: Client, stored: list[Report], data: bytes = b"") -> li
     stored report is used.
     """
     replies = []
-    if any("answers" in it for it in stored):
+    if any("answers" in report for report in stored):
         with suppress(PeernodeError):
             replies = request_reports(node, "keep", TOPIC, data)
     return [
-        refreshed("keep", it, replies) or it | {"total": None} if "answers" in it else it for it in stored
+        refreshed("keep", report, replies) or report | {"total": None} if "answers" in report else report
+        for report in stored
     ]
 
 
 def ready_applications(reports: list[Report], keyspace: str) -> list[Report]:
     """Return the reports of the standbys that have a command, and a copy with which they could run it."""
     return [
-        it
-        for it in reports
-        if it["keyspace"] == keyspace and it.get("has_command") and it["pages"] and it["total"] is not None
-        if not (it.get("problems") or it.get("transfer"))
+        report
+        for report in reports
+        if report["keyspace"] == keyspace
+        and report.get("has_command")
+        and report["pages"]
+        and report["total"] is not None
+        if not (report.get("problems") or report.get("transfer"))
     ]
 
 
@@ -187,7 +196,7 @@ def head_of(node: Client, keyspace: str, reports: list[Report]) -> FileHead | No
         store = open_page_store(node, keyspace)
         if not isinstance(store, SentStore):
             return store.head(quorum=True)
-        is_sent = any(it["keyspace"] == keyspace and it["role"] == SENDS for it in reports)
+        is_sent = any(report["keyspace"] == keyspace and report["role"] == SENDS for report in reports)
         if is_sent and not (store.is_cut_off() or leaf_doubts(node)):
             return store.head()
     return None
@@ -196,9 +205,11 @@ def head_of(node: Client, keyspace: str, reports: list[Report]) -> FileHead | No
 def status_of(report: Report, head: FileHead | None, all_reports: list[Report], now_ms: int) -> Report:
     """Return one file's status. The age of a standby that lags is that of the last commit which it has applied."""
     writers = [
-        it for it in all_reports if it["keyspace"] == report["keyspace"] and it["role"] in WRITER_ROLES
+        writer
+        for writer in all_reports
+        if writer["keyspace"] == report["keyspace"] and writer["role"] in WRITER_ROLES
     ]
-    totals = {it["total"] for it in (report, *writers)}
+    totals = {keeper["total"] for keeper in (report, *writers)}
     is_equal = head is not None and head.is_whole and totals == {head.total}
     age_ms = max(0, now_ms - report["at_ms"]) if report["at_ms"] else None
     return {
@@ -217,6 +228,6 @@ def progress_of(report: Report, head: FileHead | None, writers: list[Report]) ->
     """Return the progress fields of a status. A standby that has no copy yet has the whole file remaining."""
     if transfer := report.get("transfer"):
         return {name: transfer[name] for name in Transfer._fields}
-    size = head.page_bytes * max([head.pages, *(it["pages"] for it in writers)]) if head else 0
+    size = head.page_bytes * max([head.pages, *(writer["pages"] for writer in writers)]) if head else 0
     remaining = 0 if report["pages"] else size
     return {"activity": "waiting" if remaining else None, "bytes_done": 0, "bytes_remaining": remaining}

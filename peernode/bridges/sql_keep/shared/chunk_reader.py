@@ -48,7 +48,7 @@ class ChunkReader:
         for numbers in chunk_ranges(count, size):
             if done := numbers.start - 1:
                 listener(Transfer("reading", done * size, (count - done) * size))
-            is_in_wal = has_frames and any(it in in_wal for it in numbers)
+            is_in_wal = has_frames and any(number in in_wal for number in numbers)
             pages = b"".join(map(read, numbers)) if is_in_wal else self.read(numbers, size)
             checksums = checksums_of(numbers, pages)
             self._fingerprints[numbers] = fingerprint(pages, checksums)

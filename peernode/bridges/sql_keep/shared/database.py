@@ -250,7 +250,11 @@ class SqliteFile:
         with self.snapshot() as read:
             count = len(self.checksums)
             self.changed.truncate(count)
-            yield lambda it: self.verified(it, read(it)) if it <= count else bytes(self.page_bytes)
+            yield (
+                lambda number: (
+                    self.verified(number, read(number)) if number <= count else bytes(self.page_bytes)
+                )
+            )
 
     def sync(self) -> None:
         """Make all commits so far survive a power cut, whatever the application's setting of `synchronous`."""
@@ -436,9 +440,9 @@ class SqliteFile:
         if self._connection is not None:
             self._connection.close()
             os.close(self._file)
-        for it in (self._wal, self._tripwire):
-            if it is not None:
-                it.close()
+        for resource in (self._wal, self._tripwire):
+            if resource is not None:
+                resource.close()
         self._connection = self._wal = self._tripwire = self._last_index = None
         self.checksums, self.first_page, self.is_overwritten = PageChecksums(), b"", False
         self.page_count, self._created, self._frames = 0, None, PageMap()
@@ -518,9 +522,11 @@ class SqliteFile:
         with self._wal.write_lock() as end:
             if end != self._last_index or self._signature != self._current_signature():
                 raise DatabaseBusy("another process has just written to the database")
-            numbers = array("I", (it for it in checksums if 1 < it <= count))
+            numbers = array("I", (number for number in checksums if 1 < number <= count))
             written = with_progress(numbers, len(numbers), self.page_bytes, "writing", self.on_progress)
-            self._last_index = self._wal.commit(end, ((it, read(it)) for it in written), first_page, count)
+            self._last_index = self._wal.commit(
+                end, ((number, read(number)) for number in written), first_page, count
+            )
         self._frames = self._frames if end.frames else PageMap()
         self._frames.update(zip(chain(numbers, [1]), count_from(end.frames)))
         last_changed = self._recent.latest(count, self._frames)

@@ -39,8 +39,8 @@ def assign_owner(file: int, owner: FileOwner) -> list[str]:
     if os.geteuid() != 0:
         return []
     status = os.fstat(file)
-    uid = status.st_uid or owner_id(owner.user, lambda it: pwd.getpwnam(it).pw_uid)
-    gid = status.st_gid or owner_id(owner.group, lambda it: grp.getgrnam(it).gr_gid)
+    uid = status.st_uid or owner_id(owner.user, lambda name: pwd.getpwnam(name).pw_uid)
+    gid = status.st_gid or owner_id(owner.group, lambda name: grp.getgrnam(name).gr_gid)
     if (uid or 0, gid or 0) != (status.st_uid, status.st_gid):
         try:
             os.fchown(file, uid or 0, gid or 0)

@@ -34,7 +34,7 @@ def uploaded_image(
             with snapshot() as read:
                 sums = checksums.of_range(numbers)
                 # The file may have shrunk.
-                sums.extend(page_checksum(it, read(it)) for it in numbers[len(sums) :])
+                sums.extend(page_checksum(number, read(number)) for number in numbers[len(sums) :])
                 totals.append(reduce(xor, sums))
                 if (chunk := known.get(totals[-1])) and not upload.missing([chunk]):
                     upload.add_known(chunk)

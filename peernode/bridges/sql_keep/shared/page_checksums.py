@@ -113,11 +113,13 @@ class FileHead(NamedTuple):
         The candidates are the locally recorded `snapshots`, the final snapshots of previous writers and, if nothing
         is recorded, the initial file.
         """
-        ends = {it.fence: it.end for it in (*self.reigns, self.snapshot)}
+        ends = {snapshot.fence: snapshot.end for snapshot in (*self.reigns, self.snapshot)}
         # An earlier one means a restore.
-        later = (it for it in self.reigns if not snapshots or it >= min(snapshots))
+        later = (snapshot for snapshot in self.reigns if not snapshots or snapshot >= min(snapshots))
         matches = (
-            it for it in (*snapshots, *later) if it.total == total and it.end <= ends.get(it.fence, -1)
+            snapshot
+            for snapshot in (*snapshots, *later)
+            if snapshot.total == total and snapshot.end <= ends.get(snapshot.fence, -1)
         )
         return max(
             matches,
@@ -150,7 +152,7 @@ class PageChecksums:
         for start in range(0, len(others), BLOCK_PAGES):
             block = others[start : start + BLOCK_PAGES]
             if block != self._checksums[start : start + BLOCK_PAGES]:
-                yield from (it for it in enumerate(block, start + 1) if it[1] != self.get(it[0]))
+                yield from (page for page in enumerate(block, start + 1) if page[1] != self.get(page[0]))
 
     def total_with(self, checksums: PageMap, count: int) -> int | None:
         """Return the file checksum that applying `checksums` and resizing to `count` pages would give.

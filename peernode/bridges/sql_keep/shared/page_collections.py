@@ -21,7 +21,7 @@ class PageSet:
         self.update(numbers)
 
     def __len__(self) -> int:
-        return sum(it.count(1) for it in self._blocks.values())
+        return sum(block.count(1) for block in self._blocks.values())
 
     def __contains__(self, number: int) -> bool:
         flags = self._blocks.get(number // BLOCK_PAGES)

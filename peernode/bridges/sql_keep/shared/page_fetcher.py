@@ -118,7 +118,9 @@ class PageFetcher:
         self._patch.check_space(remaining * head.page_bytes)
         blobs = self._page_store.blobs(STALL_S)
         chunks = blobs.chunks(base.ref)
-        with closing(blobs.read(base.ref, [it for at, it in enumerate(chunks) if at in missing])) as contents:
+        with closing(
+            blobs.read(base.ref, [chunk for at, chunk in enumerate(chunks) if at in missing])
+        ) as contents:
             for numbers, content in zip(missing.values(), contents, strict=False):
                 self._patch.load_chunk(numbers, content)
                 remaining -= len(numbers)

@@ -77,7 +77,7 @@ class PagePatch:
             merged = PageMap(enumerate(self._base, 1))
             merged.update(self._stored.checksums.items())
             merged.update(self._logged.checksums.items())
-            differing = (it for it in merged.items() if it[1] != self._local.get(it[0]))
+            differing = (page for page in merged.items() if page[1] != self._local.get(page[0]))
             self._differing = PageMap(differing) if self._local else merged
         return self._differing
 
@@ -102,7 +102,7 @@ class PagePatch:
     def has_all(self, head: FileHead) -> bool:
         """Return whether the cluster has supplied every page, including those that the local file already has."""
         numbers = range(len(self._base) + 1, head.pages + 1)
-        return all(it in self._stored.checksums or it in self._logged.checksums for it in numbers)
+        return all(number in self._stored.checksums or number in self._logged.checksums for number in numbers)
 
     def read(self, number: int) -> bytes:
         """Return one of the pages in `checksums`."""
@@ -150,7 +150,7 @@ class PagePatch:
             return
         if self._is_dry_run:
             checksums = [
-                page_checksum(it, pages[at * size : (at + 1) * size]) for at, it in enumerate(numbers)
+                page_checksum(number, pages[at * size : (at + 1) * size]) for at, number in enumerate(numbers)
             ]
         else:
             self._image.write(pages, first * size)

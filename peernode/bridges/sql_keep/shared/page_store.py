@@ -136,7 +136,7 @@ class PageStore:
         self._node.commit(
             {
                 "checks": [{"keyspace": self._keyspace, "key": HEAD_KEY, **check}],
-                "writes": [{"keyspace": self._keyspace, **write_of(*it)} for it in writes.items()],
+                "writes": [{"keyspace": self._keyspace, **write_of(*write)} for write in writes.items()],
             }
         )
 
@@ -187,7 +187,7 @@ class PageStore:
             head,
             after,
             as_pages(compacted, head.generation)
-            | {key_of(LOG_PREFIX, it): None for it in range(head.start, start)},
+            | {key_of(LOG_PREFIX, number): None for number in range(head.start, start)},
         )
         return after
 
@@ -248,12 +248,12 @@ def unpack_head(value: bytes) -> FileHead | None:
     """Decode the stored description of a file's current version, or return None if `value` is something else."""
     try:
         head = FileHead(**msgpack.unpackb(value))
-        reigns = tuple(FileSnapshot(*it) for it in head.reigns)
+        reigns = tuple(FileSnapshot(*snapshot) for snapshot in head.reigns)
     except (ValueError, TypeError):
         return None
     others = "writer", "reigns", "previous_ms"
-    numbers = chain((it for name, it in head._asdict().items() if name not in others), *reigns)
-    is_valid = isinstance(head.writer, str) and all(isinstance(it, int) for it in numbers)
+    numbers = chain((item for name, item in head._asdict().items() if name not in others), *reigns)
+    is_valid = isinstance(head.writer, str) and all(isinstance(number, int) for number in numbers)
     return head._replace(reigns=reigns, previous_ms=None) if is_valid else None
 
 

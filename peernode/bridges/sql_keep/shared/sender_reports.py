@@ -43,10 +43,10 @@ def latest_reports(node: Client) -> dict[str, SenderReport]:
     """
     with suppress(PeernodeError):
         return {
-            it["keyspace"]: SenderReport(
-                it["sender"], it["is_leaf"], FileSnapshot(*it["version"]), it["age_ms"]
+            item["keyspace"]: SenderReport(
+                item["sender"], item["is_leaf"], FileSnapshot(*item["version"]), item["age_ms"]
             )
-            for it in node.call("bridge.senders")["items"]
+            for item in node.call("bridge.senders")["items"]
         }
     return {}
 

@@ -120,8 +120,8 @@ class SenderState:
         """
         fence = (max([self.floor, *self.sent]) >> RANDOM_BITS) + 1 << RANDOM_BITS | random_bits
         kept = stored.union(sorted(self.sent)[-WRITER_TERMS_KEPT:])
-        self.sent = {it: records for it, records in self.sent.items() if it in kept} | {fence: 0}
-        self.seen = {it: records for it, records in self.seen.items() if it in stored}
+        self.sent = {fence: records for fence, records in self.sent.items() if fence in kept} | {fence: 0}
+        self.seen = {fence: records for fence, records in self.seen.items() if fence in stored}
         return fence
 
 
@@ -175,7 +175,7 @@ class SenderFiles:
             beside.of = owner
         if beside and (marked := _read_state(self._mark_path)) and marked.sent == beside.sent:
             beside.mark = marked.mark
-        if state := _latest(*(it for it in states if it and it.of == owner)):
+        if state := _latest(*(state for state in states if state and state.of == owner)):
             return state
         for directory in self.directory.parent.glob(f"*{self.directory.suffix}"):
             if (state := _read_state(directory / "state")) and state.of == owner:
@@ -239,7 +239,9 @@ class SenderFiles:
         Version 0.5 saved them next to the database.
         """
         places = self.directory, self._database.parent
-        return [path for name in state.saved_names for it in places if os.access(path := it / name, os.F_OK)]
+        return [
+            path for name in state.saved_names for place in places if os.access(path := place / name, os.F_OK)
+        ]
 
     def notices(self) -> list[str]:
         """Return the reports of past losses that the daemon has not taken yet."""
@@ -273,7 +275,7 @@ class SenderFiles:
         path = next(name for name in names if not name.exists())
         version.rename(path)
         sync_directory(self.directory)
-        state.saved_names = [it.name for it in (*earlier, path)]
+        state.saved_names = [saved.name for saved in (*earlier, path)]
         return path
 
 
@@ -282,7 +284,7 @@ def write_sidecar(database: Path, state: SenderState) -> None:
 
     The fields that version 0.5 rejects are left out. Raises OSError.
     """
-    fields = {name: it for name, it in _fields_of(state).items() if name != "mark"}
+    fields = {name: value for name, value in _fields_of(state).items() if name != "mark"}
     _write_state(sidecar_path(database), fields)
 
 
@@ -298,7 +300,11 @@ def successor_state(cluster_id: str, keyspace: str, head: FileHead, fence: int =
 
 def _latest(*states: SenderState | None) -> SenderState | None:
     found = filter(None, states)
-    return max(found, key=lambda it: (it.floor % FENCE_LIMIT, max(it.sent.items(), default=())), default=None)
+    return max(
+        found,
+        key=lambda state: (state.floor % FENCE_LIMIT, max(state.sent.items(), default=())),
+        default=None,
+    )
 
 
 def _last_write(state: SenderState) -> str:
@@ -314,7 +320,7 @@ def _fields_of(state: SenderState) -> dict[str, object]:
     """
     extras = {-fence: records for fence, records in state.seen.items()}
     extras |= {0: state.term_start} if state.term_start else {}
-    fields = {name: it for name, it in vars(state).items() if name not in ("seen", "term_start")}
+    fields = {name: value for name, value in vars(state).items() if name not in ("seen", "term_start")}
     if mark := state.mark:
         fields["mark"] = [*mark[:4], mark.counter, mark.schema, 0, mark.pages, ""]
     return fields | {"sent": extras | state.sent}
@@ -348,7 +354,7 @@ def _write_state(path: Path, fields: dict[str, object]) -> None:
     with suppress(FileNotFoundError), path.open("r+b", buffering=0) as file:
         saved = file.readall()
         sectors = (slice(at, at + SECTOR_BYTES) for at in range(0, len(content), SECTOR_BYTES))
-        differing = [it for it in sectors if saved[it] != content[it]]
+        differing = [sector for sector in sectors if saved[sector] != content[sector]]
         if len(saved) == len(content) and len(differing) <= 1:
             for sector in differing:
                 write_all(file.fileno(), content[sector], sector.start)

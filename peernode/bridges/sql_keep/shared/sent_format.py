@@ -33,7 +33,7 @@ from .base_image import CHECKSUM_BYTES, BaseImage, chunk_ranges
 from .page_checksums import MAGIC, FileHead, PageReader, header_word, page_bytes_of
 
 IMAGE_PREFIX, RECORD_PREFIX = b"image/", b"log/"
-PAGE_SIZES = tuple(512 << it for it in range(8))
+PAGE_SIZES = tuple(512 << shift for shift in range(8))
 ROW_OVERHEAD_BYTES = 256
 """About how many bytes a node stores for a log record besides its value."""
 RANDOM_BITS, TERM_SHIFT, FENCE_LIMIT = 24, 52, 1 << 63
@@ -131,7 +131,7 @@ def unpack_record(value: bytes) -> LogRecord | None:
         match msgpack.unpackb(value):
             case [fence, list(numbers), bytes(content), fields]:
                 commit = None if fields is None else _commit_of(fields)
-                numbers = [_integer(it, 1, WORD_LIMIT) for it in numbers]
+                numbers = [_integer(number, 1, WORD_LIMIT) for number in numbers]
                 return LogRecord(_integer(fence, 1, FENCE_LIMIT), numbers, content, commit)
     return None
 
@@ -140,7 +140,7 @@ def _unpack_image_record(payload: bytes) -> ImageRecord | None:
     with suppress(ValueError, TypeError):
         match msgpack.unpackb(payload):
             case [fence, str(writer), int(size), int(mode), fields, list(totals), list(segments)]:
-                totals = [_integer(it, 0, CHECKSUM_LIMIT) for it in totals]
+                totals = [_integer(total, 0, CHECKSUM_LIMIT) for total in totals]
                 fence, inherited = _integer(fence, 1, FENCE_LIMIT), tuple(map(_segment_of, segments))
                 return ImageRecord(fence, writer, size, mode, _commit_of(fields), totals, inherited)
     return None
@@ -267,7 +267,7 @@ class PageCache:
         self.pages = dict.fromkeys(numbers, b"")
 
     def encode(self, pages: dict[int, bytes]) -> bytes:
-        return zlib.compress(b"".join(self._difference(*it) for it in pages.items()))
+        return zlib.compress(b"".join(self._difference(*numbered_page) for numbered_page in pages.items()))
 
     def decode(self, record: LogRecord) -> dict[int, bytes] | None:
         """Return the pages of a record, or None if its content does not have their size."""
@@ -289,7 +289,7 @@ class PageCache:
             self.pages.pop(number, None)
             self.pages[number] = page
         excess = len(self.pages) - SENT_PAGE_CACHE_BYTES // self._page_bytes
-        return {it: self.pages.pop(it) for it in list(self.pages)[:excess]} if excess > 0 else {}
+        return {number: self.pages.pop(number) for number in list(self.pages)[:excess]} if excess > 0 else {}
 
     def _difference(self, number: int, page: bytes) -> bytes:
         if (earlier := self.pages.get(number)) is None:

@@ -59,7 +59,7 @@ LONG_LOG_RECORDS, LONG_LOG_REST_RATIO, LONG_LOG_REST_S_MAX = 32, 1000, 86400.0
 A log of more than `LONG_LOG_RECORDS` is only sampled. It is read whole after `LONG_LOG_REST_RATIO` times
 `audit_rest_s`, or at the latest after `LONG_LOG_REST_S_MAX`.
 """
-PROBED_OFFSETS = (*range(16), *(16 << it for it in range(12)))
+PROBED_OFFSETS = (*range(16), *(16 << shift for shift in range(12)))
 """The offsets past the end of the known log at which a copy looks for records that follow a missing one."""
 CUT_BYTES_MAX = 64 << 10
 """The most bytes of cached pages that a copy keeps in memory after its file has shrunk, in case it grows again."""
@@ -84,7 +84,7 @@ class Edition:
     ) -> None:
         self.id, self.value, self.image, self.head, self.base = edition_id, value, image, head, base
         self.fence, self.records, self.log_bytes = image.fence, 0, 0
-        self.fences = {image.fence, *(it.fence for it in image.inherited)}
+        self.fences = {image.fence, *(segment.fence for segment in image.inherited)}
         """The fencing tokens under which the parts of this log were written."""
         self.last_crc: int | None = None
         self.log_crc = 0
@@ -100,7 +100,7 @@ class Edition:
     def segment_of(self, index: int) -> Segment:
         """Return the part of the log that holds the record with this index, which gives its key and fencing token."""
         own = Segment(self.id, self.fence, SENT_LOG_RECORDS_MAX)
-        return next((it for it in self.image.inherited if index < it.end), own)
+        return next((segment for segment in self.image.inherited if index < segment.end), own)
 
     def parse(self, value: bytes) -> LogRecord | None:
         """Decode a log record, or return None if it is invalid, or was left under the same key by an earlier log."""
@@ -181,14 +181,16 @@ class SentStore(PageStore):
 
     def editions(self) -> list[Edition]:
         """Read any new records, and return the stored full copies of the database with their logs, newest first."""
-        known = {(it.id, it.value): it for it in self._editions if self._is_unchanged(it)}
+        known = {
+            (edition.id, edition.value): edition for edition in self._editions if self._is_unchanged(edition)
+        }
         images = (
             (item.key.removeprefix(IMAGE_PREFIX), item.value, image)
             for item in self._node.scan(IMAGE_PREFIX, keyspace=self._keyspace, damaged=[])
             if (image := unpack_image(item.value or b""))
         )
         found = (known.get((name, value)) or Edition(name, value, *image) for name, value, image in images)
-        self._editions = heapq.nlargest(SENT_EDITIONS_READ_MAX, found, key=lambda it: it.fence)
+        self._editions = heapq.nlargest(SENT_EDITIONS_READ_MAX, found, key=lambda edition: edition.fence)
         for edition in self._editions:
             if not edition.records and (mark := self.bookmark) and mark.fence == edition.head.fence:
                 edition.skip_to(mark, next(self.values(edition, mark.records - 1, mark.records), b""))
@@ -225,7 +227,8 @@ class SentStore(PageStore):
     def audit_rest_s(self) -> float:
         """How long to pause after `audit` or `gap`, which both read every log record, to limit their CPU time."""
         return sum(
-            it.records / AUDITED_RECORDS_PER_S + it.log_bytes / AUDITED_BYTES_PER_S for it in self._editions
+            edition.records / AUDITED_RECORDS_PER_S + edition.log_bytes / AUDITED_BYTES_PER_S
+            for edition in self._editions
         )
 
     def gap(self) -> str:
@@ -243,9 +246,12 @@ class SentStore(PageStore):
         editions = self.editions()
         if (current := next(filter(self.has_image, editions), None)) is None:
             return ""
-        if any(fence > current.fence and all(fence not in it.fences for it in editions) for fence in ends):
+        if any(
+            fence > current.fence and all(fence not in edition.fences for edition in editions)
+            for fence in ends
+        ):
             return "the base image of a later version is missing or damaged"
-        end = max([ends.get(current.fence, 0), *(it.end for it in current.image.inherited)])
+        end = max([ends.get(current.fence, 0), *(segment.end for segment in current.image.inherited)])
         if (key := current.key(current.records)) in damaged or current.records < end:
             return f"the record {key.decode(errors='replace')!r} of the log is missing or damaged"
         return ""
@@ -257,7 +263,7 @@ class SentStore(PageStore):
         """
         self._scanned_s = now_s if self._scanned_s is None else self._scanned_s
         is_due = now_s >= self._scanned_s + min(LONG_LOG_REST_RATIO * self.audit_rest_s, LONG_LOG_REST_S_MAX)
-        is_short = sum(it.records for it in self._editions) <= LONG_LOG_RECORDS
+        is_short = sum(edition.records for edition in self._editions) <= LONG_LOG_RECORDS
         if not (is_short or is_due or self._has_unread_records()):
             return ""
         self._scanned_s = now_s
@@ -267,8 +273,8 @@ class SentStore(PageStore):
 
     def _has_unread_records(self) -> bool:
         """Return whether a sample of keys shows records past the latest log's end, or a log without a full copy."""
-        latest, fences = self._editions[0], {fence for it in self._editions for fence in it.fences}
-        if any(self._get_intact([latest.key(latest.records + it) for it in PROBED_OFFSETS])):
+        latest, fences = self._editions[0], {fence for edition in self._editions for fence in edition.fences}
+        if any(self._get_intact([latest.key(latest.records + offset) for offset in PROBED_OFFSETS])):
             return True
         after = RECORD_PREFIX
         for _ in range(2 * SENT_SEGMENTS_MAX):
@@ -293,22 +299,22 @@ class SentStore(PageStore):
     def orphans(self) -> set[tuple[int, int]]:
         """Return the fencing token and the position of each log record whose preceding full copy is not stored."""
         items = self._node.scan(RECORD_PREFIX, keyspace=self._keyspace, damaged=[])
-        positions = {at for it in items if (at := position_of(it.key, it.value or b""))}
-        stored = {fence for it in self.editions() for fence in it.fences}
-        return {it for it in positions if it[0] not in stored}
+        positions = {at for item in items if (at := position_of(item.key, item.value or b""))}
+        stored = {fence for edition in self.editions() for fence in edition.fences}
+        return {position for position in positions if position[0] not in stored}
 
     def has_image(self, edition: Edition) -> bool:
         return self.blobs().state(edition.base.ref).is_complete
 
     def edition_of(self, head: FileHead) -> Edition | None:
-        return next((it for it in self._editions if it.head.fence == head.fence), None)
+        return next((edition for edition in self._editions if edition.head.fence == head.fence), None)
 
     def awaits_image(self, head: FileHead) -> bool:
         """Return whether a later version than `head` is known, whose full copy may still be on its way.
 
         No watch tells when that copy arrives.
         """
-        return any(it.head != head for it in self._editions[:1])
+        return any(edition.head != head for edition in self._editions[:1])
 
     def base(self, head: FileHead) -> BaseImage | None:
         self.editions()
@@ -360,8 +366,10 @@ class SentStore(PageStore):
 
         cache = PageCache(size, cached_numbers(numbers, size), read)
         yield from self._decode(edition, cache, start, range(start, end), on_chunk)
-        beyond = sorted(it for it in cache.pages if it > edition.head.pages)[: CUT_BYTES_MAX // size]
-        self._cut_pages = {it: cache.pages[it] or read(it) for it in beyond}
+        beyond = sorted(number for number in cache.pages if number > edition.head.pages)[
+            : CUT_BYTES_MAX // size
+        ]
+        self._cut_pages = {number: cache.pages[number] or read(number) for number in beyond}
 
     def _decode(
         self,
@@ -378,13 +386,13 @@ class SentStore(PageStore):
                 return  # the file checksum will not match
             changed.update(pages)
             evicted = cache.advance(pages)
-            yield {it: zlib.compress(page, 1) for it, page in evicted.items() if it in changed}
+            yield {number: zlib.compress(page, 1) for number, page in evicted.items() if number in changed}
             changed.difference_update(evicted)
             position += 1
             if on_chunk and start < position < end:
                 on_chunk(position - start)
         self._decoded = None if self._is_for_copy else (edition, position, cache)
-        yield {it: zlib.compress(cache.pages[it], 1) for it in changed}
+        yield {number: zlib.compress(cache.pages[number], 1) for number in changed}
 
     def cache_after(self, edition: Edition) -> PageCache | None:
         """Return the cache of recent pages at the end of a log, or None unless `read_log` has just read all of it."""
@@ -394,7 +402,7 @@ class SentStore(PageStore):
         """Yield the values under the keys of the records from `start` up to `end`, until one cannot be read."""
         count = 2
         while start < end:
-            keys = [edition.key(it) for it in range(start, min(start + count, end))]
+            keys = [edition.key(number) for number in range(start, min(start + count, end))]
             for item in self._get_intact(keys):
                 if item is None:
                     return
@@ -407,8 +415,12 @@ class SentStore(PageStore):
         The check causes no network traffic. A leaf's member list has only the leaf itself, so a leaf counts as cut
         off if it has no link to a member.
         """
-        others = (it for it in self._node.members() if not it["self"] and "witness" not in it["roles"])
-        if states := {it["state"] for it in others} - {"left"}:
+        others = (
+            member
+            for member in self._node.members()
+            if not member["self"] and "witness" not in member["roles"]
+        )
+        if states := {member["state"] for member in others} - {"left"}:
             return "alive" not in states
         try:
             uplink = self._node.status().get("leaf")
@@ -423,26 +435,29 @@ class SentStore(PageStore):
         confirmations of its uploads, which count only once it has compared its keys with the member that it is
         connected to now.
         """
-        return any(it.get("holders") or it["state"] == "synced" for it in self._copies(edition))
+        return any(copy.get("holders") or copy["state"] == "synced" for copy in self._copies(edition))
 
     def holders(self, edition: Edition) -> list[str]:
         """Return the other members that are known to have the full copy of `edition`, both its key and its blob."""
-        return [name for it in self._copies(edition) for name in it.get("holders", ())]
+        return [name for copy in self._copies(edition) for name in copy.get("holders", ())]
 
     def _copies(self, edition: Edition) -> list[dict[str, Any]]:
         if self.is_cut_off() or is_behind(self._node, allows_lag=True):
             return []
         key = IMAGE_PREFIX + edition.id
         items = self._node.call("sync.keys", prefix=key, limit=1, keyspace=self._keyspace)["items"]
-        return [it for it in items if it["key"] == key]
+        return [item for item in items if item["key"] == key]
 
     def put(self, key: bytes, value: bytes) -> None:
         self._node.put(key, value, keyspace=self._keyspace)
 
     def delete(self, is_obsolete: Callable[[int, int], bool]) -> None:
         """Delete each stored full copy and log record for which `is_obsolete(fencing token, log position)` holds."""
-        kept = [it for it in self.editions() if not is_obsolete(it.fence, it.records)]
-        images, logs = {it.fence for it in kept}, {fence for it in kept for fence in it.fences}
+        kept = [edition for edition in self.editions() if not is_obsolete(edition.fence, edition.records)]
+        images, logs = (
+            {edition.fence for edition in kept},
+            {fence for edition in kept for fence in edition.fences},
+        )
 
         def is_unneeded(key: bytes, value: bytes) -> bool:
             if (position := position_of(key, value)) is None:
@@ -450,10 +465,10 @@ class SentStore(PageStore):
             return position[0] not in (logs if position[1] else images) and is_obsolete(*position)
 
         items = self._node.scan(keyspace=self._keyspace, damaged=[])
-        keys = (it.key for it in items if is_unneeded(it.key, it.value or b""))
+        keys = (item.key for item in items if is_unneeded(item.key, item.value or b""))
         while batch := list(islice(keys, PAGES_COMMIT_KEYS_MAX)):
             for result in self._node.call_many(
-                [("kv.delete", {"key": it, "keyspace": self._keyspace}) for it in batch]
+                [("kv.delete", {"key": key, "keyspace": self._keyspace}) for key in batch]
             ):
                 if isinstance(result, PeernodeError):
                     raise result
@@ -469,8 +484,8 @@ class SentStore(PageStore):
             if error.code != "internal":
                 raise
         found = self._node.scan(RECORD_PREFIX, keyspace=self._keyspace, damaged=[])
-        items = {it.key: it for it in found if it.key in keys}
-        return [items.get(it) for it in keys]
+        items = {item.key: item for item in found if item.key in keys}
+        return [items.get(key) for key in keys]
 
     def _is_unchanged(self, edition: Edition) -> bool:
         """Return whether the last record that was read still exists. The node may have started from an old copy."""

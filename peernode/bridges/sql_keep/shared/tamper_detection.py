@@ -78,17 +78,19 @@ class RecentChanges:
 
     def add(self, numbers: Iterable[int]) -> None:
         if added := dict.fromkeys(deque(numbers, SAMPLE_PAGES)):
-            self._numbers = deque(chain((it for it in self._numbers if it not in added), added), SAMPLE_PAGES)
+            self._numbers = deque(
+                chain((number for number in self._numbers if number not in added), added), SAMPLE_PAGES
+            )
 
     def latest(self, count: int, excluded: PageMap) -> list[int]:
         """Return the last changed pages of a file with `count` pages, apart from the `excluded` ones."""
-        kept = (it for it in reversed(self._numbers) if it <= count and it not in excluded)
+        kept = (number for number in reversed(self._numbers) if number <= count and number not in excluded)
         return list(islice(kept, LAST_CHANGED_PAGES))
 
     def sample(self, count: int) -> PageSet:
         """Return the recently changed pages of a file with `count` pages, its last one, and evenly spread ones."""
         spread = range(1, count + 1, max(1, count // SAMPLE_PAGES))
-        return PageSet(it for it in (*spread, *self._numbers, count) if 0 < it <= count)
+        return PageSet(number for number in (*spread, *self._numbers, count) if 0 < number <= count)
 
 
 class QuietPeriod:
@@ -122,7 +124,7 @@ def open_pipe() -> Iterator[tuple[int, int]]:
 
 def signatures_of(path: Path) -> list[tuple[int, int, int] | None]:
     statuses = (lstat_or_none(Path(f"{path}{suffix}")) for suffix in SUFFIXES)
-    return [it and (it.st_ino, it.st_size, it.st_mtime_ns) for it in statuses]
+    return [stat and (stat.st_ino, stat.st_size, stat.st_mtime_ns) for stat in statuses]
 
 
 def lstat_or_none(path: Path) -> os.stat_result | None:

@@ -174,8 +174,8 @@ class WalFiles:
             parts = [old, self.frames(now.salt, 0, now.frames)]
             if old != self.frames(before.salt, before.frames):
                 return None
-        is_complete = sum(it.commits for it in parts) == (now.commits - before.commits) % (1 << 32)
-        return PageSet(chain.from_iterable(it.pages for it in parts)) if is_complete else None
+        is_complete = sum(frames.commits for frames in parts) == (now.commits - before.commits) % (1 << 32)
+        return PageSet(chain.from_iterable(frames.pages for frames in parts)) if is_complete else None
 
     @property
     def is_shared(self) -> bool:
@@ -316,7 +316,7 @@ def running_checksums(contents: list[bytes], before: tuple[int, int], order: str
     bits of one long integer, and the share of the initial value is added afterwards.
     """
     if order != "<" or len(contents) < PARALLEL_FRAMES_MIN:
-        return [before := checksum(it, before, order) for it in contents]
+        return [before := checksum(content, before, order) for content in contents]
     words, stride = array("Q", b"".join(contents)), len(contents[0]) // 8
     mask = int.from_bytes(b"\xff\xff\xff\xff\0\0\0\0" * len(contents), "little")
     ones = twos = 0

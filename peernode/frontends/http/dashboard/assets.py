@@ -20,8 +20,8 @@ CONTENT_SECURITY_POLICY = (
 Trusted Types keep text from becoming markup, even if the page has a bug.
 """
 MODULES = tuple(
-    f"{it}.js"
-    for it in (
+    f"{name}.js"
+    for name in (
         "api",
         "bridges",
         "clients",

@@ -59,9 +59,9 @@ class BridgeMemory:
         self._observe()
         now_ms = self._api.node.time_ms(self._api.now())
         return [
-            as_running(key, report) | {"gone_ms": max(0, now_ms - it.seen_ms)}
-            for key, it in self._sightings.items()
-            if key not in self._running and (report := decode_report(key, it.value))
+            as_running(key, report) | {"gone_ms": max(0, now_ms - sighting.seen_ms)}
+            for key, sighting in self._sightings.items()
+            if key not in self._running and (report := decode_report(key, sighting.value))
         ]
 
     def _observe(self) -> None:
@@ -72,15 +72,19 @@ class BridgeMemory:
         if not isinstance(page, ScanPage) or page.next is not None:
             self._running = {*self._sightings}  # no bridge is known to be gone
             return
-        current = {it.key: Sighting(it.value or b"", now_ms) for it in page.items}
+        current = {entry.key: Sighting(entry.value or b"", now_ms) for entry in page.items}
         self._running = {*current}
-        gone = {key: it for key, it in self._sightings.items() if key not in current}
+        gone = {key: sighting for key, sighting in self._sightings.items() if key not in current}
         if gone:
-            running = {_subject(key, it) for key, it in current.items()}
-            roster = sorted(api.node.attendance(api.now()).values(), key=lambda it: it.is_present)
-            presence = {it.entry.name: it.is_present for it in roster}
+            running = {_subject(key, sighting) for key, sighting in current.items()}
+            roster = sorted(
+                api.node.attendance(api.now()).values(), key=lambda attendance: attendance.is_present
+            )
+            presence = {attendance.entry.name: attendance.is_present for attendance in roster}
             gone = {
-                key: it for key, it in gone.items() if self._is_missed(key, it, running, presence, now_ms)
+                key: sighting
+                for key, sighting in gone.items()
+                if self._is_missed(key, sighting, running, presence, now_ms)
             }
         self._sightings = dict([*current.items(), *gone.items()][:DASHBOARD_BRIDGES_MAX])
 

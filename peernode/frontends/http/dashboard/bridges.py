@@ -85,11 +85,11 @@ async def bridge_rows(
     `version` is `current`, `older`, `other`, or None if that is unknown. For a bridge with `gone_ms`, it describes
     the last report.
     """
-    reports = [it for it in stored if it["command"]]
-    doubts = [doubt for it in stored for doubt in it["doubts"]][:1]
+    reports = [report for report in stored if report["command"]]
+    doubts = [doubt for report in stored for doubt in report["doubts"]][:1]
     doubts += [INCOMPLETE_MESSAGE] * (not is_complete) + [NO_MAJORITY_MESSAGE] * (not _reaches_majority(api))
     memory = BRIDGE_MEMORY.get(api)
-    gone = [it for it in memory.gone() if may_read(request.login, REPORTS_KEYSPACE, it["key"].encode())]
+    gone = [gone for gone in memory.gone() if may_read(request.login, REPORTS_KEYSPACE, gone["key"].encode())]
     groups: dict[tuple[str, str], list[Report]] = {}
     for report in (reports := reports + gone):
         groups.setdefault((report["command"], report["keyspace"]), []).append(report)
@@ -104,10 +104,10 @@ async def bridge_rows(
                 nursery.start_soon(COMPARISONS[command], api, request, group)
     members = api.node.members.values()
     own_name = api.node.config.name
-    present = {own_name, *(it.record.name for it in members if it.state is MemberState.ALIVE)}
+    present = {own_name, *(member.record.name for member in members if member.state is MemberState.ALIVE)}
     return [
-        _row(it) | {"is_away": it["node"] not in present, "is_local": it["node"] == own_name}
-        for it in reports
+        _row(report) | {"is_away": report["node"] not in present, "is_local": report["node"] == own_name}
+        for report in reports
     ]
 
 
@@ -116,16 +116,18 @@ async def _compare_directories(api: Api, request: HttpRequest, group: list[Repor
 
     The current version is that of the bridges with the newest change. If those differ, no copy counts as current.
     """
-    running = [it for it in group if it["gone_ms"] is None]
+    running = [report for report in group if report["gone_ms"] is None]
     if running and not metered_names(api):
         await _confirm(api, request, running)
     for report in running:
         if "subdirectory" in report and report.get("equal"):
             report["version"] = "current"
-    group = [it for it in group if "subdirectory" not in it]
+    group = [report for report in group if "subdirectory" not in report]
     newest_ms = max(map(_changed_ms, group), default=0)
-    newest = [it for it in group if _changed_ms(it) == newest_ms and _is_settled(it)]
-    totals = {it["total"] for it in [it for it in newest if it["gone_ms"] is None] or newest}
+    newest = [report for report in group if _changed_ms(report) == newest_ms and _is_settled(report)]
+    totals = {
+        report["total"] for report in [report for report in newest if report["gone_ms"] is None] or newest
+    }
     for report in group:
         if report["doubts"] or report.get("no_response"):
             continue
@@ -138,7 +140,9 @@ async def _compare_directories(api: Api, request: HttpRequest, group: list[Repor
 
 def _changed_ms(report: Report) -> int:
     """Return the time of a directory's newest change. A bridge of 0.4 knows only those since its start."""
-    return int(report.get("changed_ms") or max((it["at_ms"] for it in report.get("recent", ())), default=0))
+    return int(
+        report.get("changed_ms") or max((change["at_ms"] for change in report.get("recent", ())), default=0)
+    )
 
 
 def _is_settled(report: Report) -> bool:
@@ -148,15 +152,15 @@ def _is_settled(report: Report) -> bool:
 async def _confirm(api: Api, request: HttpRequest, group: list[Report]) -> None:
     """Update the reports of one directory from their bridges' replies, and set `equal` and `doubts` in them."""
     current, doubts = group, [OLD_BRIDGE_MESSAGE]
-    if all(it.get("responds") for it in group):
+    if all(report.get("responds") for report in group):
         try:
-            data = subtotals_request(it.get("subdirectory", "") for it in group)
+            data = subtotals_request(report.get("subdirectory", "") for report in group)
             replies = await request_reports(api, request, "files", topic_of(group[0]["keyspace"]), data)
         except HttpError as problem:
             doubts = [problem.error.message]
         else:
             current, doubts = confirm_directories(group, replies)
-    is_known = not doubts and not any(it.get("no_response") for it in current)
+    is_known = not doubts and not any(report.get("no_response") for report in current)
     verdict = {"equal": reports_agree(current) if is_known else None, "doubts": doubts}
     for report, update in zip(group, current, strict=True):
         own = {"is_confirmed": not (doubts or update.get("no_response")), "command": "files"}
@@ -168,7 +172,7 @@ async def request_reports(
 ) -> list[Report]:
     params = {"topic": topic, "data": data, "timeout_ms": PEER_REPORT_TIMEOUT_MS}
     replies = (await call_for(api, request, "event.request", params))["replies"]
-    return decode_replies(kind, ((it["origin"], it.get("data")) for it in replies))
+    return decode_replies(kind, ((reply["origin"], reply.get("data")) for reply in replies))
 
 
 async def _compare_files(api: Api, request: HttpRequest, groups: list[list[Report]]) -> None:
@@ -178,7 +182,12 @@ async def _compare_files(api: Api, request: HttpRequest, groups: list[list[Repor
     `--receive-only` do not store their current checksum, so they are asked for it, unless that request would reach a
     metered member. A single request covers all keyspaces.
     """
-    asked = [it for group in groups if any(it["role"] in (SENDS, RECEIVES) for it in group) for it in group]
+    asked = [
+        report
+        for group in groups
+        if any(report["role"] in (SENDS, RECEIVES) for report in group)
+        for report in group
+    ]
     if asked and not metered_names(api):
         with suppress(HttpError):  # the versions stay unknown
             replies = defaultdict[str, list[Report]](list)
@@ -190,7 +199,7 @@ async def _compare_files(api: Api, request: HttpRequest, groups: list[list[Repor
                 ):
                     report.update(total=current["total"], is_confirmed=True)
     for group in groups:
-        writers = [it for it in group if it["role"] in WRITER_ROLES and it["gone_ms"] is None]
+        writers = [report for report in group if report["role"] in WRITER_ROLES and report["gone_ms"] is None]
         if len(writers) == 1 and _has_checksum(writers[0]):
             for report in filter(_has_checksum, group):
                 report["version"] = "current" if report["total"] == writers[0]["total"] else "other"
@@ -224,7 +233,7 @@ COMPARISONS = {"files": _compare_directories, "sql sync": _compare_tables}
 
 
 def _reaches_majority(api: Api) -> bool:
-    states = [it.state for it in api.node.members.values() if it.state is not MemberState.LEFT]
+    states = [member.state for member in api.node.members.values() if member.state is not MemberState.LEFT]
     return 2 * (states.count(MemberState.ALIVE) + 1) > len(states) + 1
 
 
@@ -240,7 +249,7 @@ def _row(report: Report) -> Report:
 def _encodable(value: object) -> object:
     """Escape the lone surrogates that stand for the bytes of a path which is not UTF-8."""
     if isinstance(value, dict):
-        return {_encodable(name): _encodable(it) for name, it in value.items()}
+        return {_encodable(name): _encodable(item) for name, item in value.items()}
     if isinstance(value, list):
         return [*map(_encodable, value)]
     return value.encode(errors="backslashreplace").decode() if isinstance(value, str) else value

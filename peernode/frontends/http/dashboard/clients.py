@@ -65,12 +65,12 @@ async def clients(api: Api, request: HttpRequest) -> HttpResponse:
 
 def _keys_are_metered(api: Api) -> bool:
     """Return whether listing keys or conflicts can use a metered link, to reach a shard or a primary."""
-    metered = {it.node for it in api.node.members.values() if it.record.is_metered}
+    metered = {member.node for member in api.node.members.values() if member.record.is_metered}
     for keyspace in api.node.keyspaces():
         if keyspace.placement:
-            servers = {node for it in api.node.claims.locations(keyspace.id) for node in it.ready}
+            servers = {node for location in api.node.claims.locations(keyspace.id) for node in location.ready}
         elif keyspace.rules.has_primary:
-            servers = {it.node for it in api.node.voters(keyspace.id)}
+            servers = {voter.node for voter in api.node.voters(keyspace.id)}
         else:
             continue
         if api.node.record.is_metered or servers & metered:
@@ -95,8 +95,8 @@ async def _scan(
             page = await call_for(api, request, "kv.scan", params)
         except HttpError as problem:
             return {"items": [], "more": False, "error": problem.error.message}
-        rows += filter(None, (row_of(it["key"], it["value"] or b"") for it in page["items"]))
-        size += sum(len(it["value"] or b"") for it in page["items"])
+        rows += filter(None, (row_of(item["key"], item["value"] or b"") for item in page["items"]))
+        size += sum(len(item["value"] or b"") for item in page["items"])
         if (after := page["next"]) is None:
             del prefixes[0]
         if not prefixes or len(rows) > rows_max or size >= DASHBOARD_SCAN_BYTES_MAX:
@@ -141,7 +141,7 @@ def _services(api: Api, login: Login | None) -> Listing:
             }
             if keyspace == DEFAULT_KEYSPACE and (instance := instance_view(api, entry)) is not None:
                 rows[keyspace, entry.key]["instance"] = instance
-    return _listing([rows[it] for it in sorted(rows)], more=more)
+    return _listing([rows[key] for key in sorted(rows)], more=more)
 
 
 def _logins(api: Api, caller: Login | None) -> Listing:
@@ -151,8 +151,10 @@ def _logins(api: Api, caller: Login | None) -> Listing:
     rows of leaves would crowd out the other users, so they are merged into one row without a user.
     """
     only_user = None if caller is None or is_allowed(caller, ADMIN_STATUS) else caller.user
-    counts = Counter((it.user, it.origin) for it in ACCESS.get(api).logins if only_user in (None, it.user))
-    if len(leaves := [it for it in counts if it[1].frontend == "leaf"]) > LEAF_LOGINS_MAX:
+    counts = Counter(
+        (login.user, login.origin) for login in ACCESS.get(api).logins if only_user in (None, login.user)
+    )
+    if len(leaves := [count for count in counts if count[1].frontend == "leaf"]) > LEAF_LOGINS_MAX:
         counts["", ClientOrigin("leaf")] = sum(map(counts.pop, leaves))
     return _listing(
         [

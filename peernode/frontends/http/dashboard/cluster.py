@@ -63,12 +63,17 @@ async def overview(api: Api, request: HttpRequest) -> HttpResponse:
         "bytes": traffic.sent + traffic.received,
     }
     document["placements"] = [
-        {"keyspace": it.name, "summary": state_text(placement), **placement}
-        for it in api.node.keyspaces()
-        if may_read(request.login, it.name) and (placement := placement_view(api, it))
+        {"keyspace": keyspace.name, "summary": state_text(placement), **placement}
+        for keyspace in api.node.keyspaces()
+        if may_read(request.login, keyspace.name) and (placement := placement_view(api, keyspace))
     ]
-    findings = [visible_finding(request.login, it) for it in (*health_findings(api), *advisory_findings(api))]
-    document["troubles"] = [". What to do: ".join(filter(None, (it["text"], it["mend"]))) for it in findings]
+    findings = [
+        visible_finding(request.login, finding)
+        for finding in (*health_findings(api), *advisory_findings(api))
+    ]
+    document["troubles"] = [
+        ". What to do: ".join(filter(None, (finding["text"], finding["mend"]))) for finding in findings
+    ]
     return HttpResponse(
         encode_json(document | {"keyspaces": keyspace_names(api, request.login), "counts": counts})
     )
@@ -89,7 +94,7 @@ async def others(api: Api, request: HttpRequest) -> HttpResponse:
         seen |= {subject_of(kind_of(finding)), subject_of(legacy_kind(text)), text}
     troubles, reports, shard_counts = [], [], {}
     replies = (await call_for(api, request, "members.reports", params))["replies"]
-    for reply in sorted(replies, key=lambda it: it.get("age_ms") or 0):
+    for reply in sorted(replies, key=lambda reply: reply.get("age_ms") or 0):
         with suppress(*DECODE_ERRORS, KeyError):  # on older nodes, any client can reply on this topic
             report = msgspec.json.decode(reply["data"], type=MemberReport)
             reasons, name, age_ms = report.figures.reasons, reply["origin"], reply["age_ms"]
@@ -105,7 +110,7 @@ async def others(api: Api, request: HttpRequest) -> HttpResponse:
             if age_ms is None:
                 shard_counts[report.id] = report.shard_counts
             else:  # this node has newer knowledge of the members' states
-                findings = [it for it in findings if it["check"] != "members"]
+                findings = [finding for finding in findings if finding["check"] != "members"]
                 name += f", as of {age_ms // 60_000 + 1} min ago"
             for finding in findings:
                 if seen.isdisjoint(marks := (subject_of(finding), finding["text"])):
@@ -122,10 +127,10 @@ def subject_of(kind: FindingKind) -> tuple[str, str]:
 
 def bridge_fields(findings: list[NodeFinding]) -> dict[str, object]:
     """Return the fields of a member's row that list its bridges' problems, and say whether some were omitted."""
-    about_bridges = [it for it in findings if it["check"] == "bridges"]
+    about_bridges = [finding for finding in findings if finding["check"] == "bridges"]
     problems = [
-        {"bridge": it["bridge"], "text": it["text"].removeprefix(bridge_prefix(it["bridge"]))}
-        for it in about_bridges
-        if "bridge" in it
+        {"bridge": finding["bridge"], "text": finding["text"].removeprefix(bridge_prefix(finding["bridge"]))}
+        for finding in about_bridges
+        if "bridge" in finding
     ]
     return {"bridge_problems": problems, "omits_bridge_problems": len(problems) < len(about_bridges)}

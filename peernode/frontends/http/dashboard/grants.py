@@ -15,7 +15,11 @@ from ..messages import HttpRequest
 def page_needs(api: Api, request: HttpRequest) -> Needs:
     """Admit a user for whom the page has something to show: any keys, or the status."""
     grants = () if request.login is None else request.login.rights.grants
-    return () if any(it.scope in (Scope.KEYS, Scope.ALL_KEYS) for it in grants) else (READ_STATUS,)
+    return (
+        ()
+        if any(permission.scope in (Scope.KEYS, Scope.ALL_KEYS) for permission in grants)
+        else (READ_STATUS,)
+    )
 
 
 def is_allowed(login: Login | None, need: Permission) -> bool:
@@ -32,7 +36,9 @@ def readable_prefixes(login: Login | None, keyspace: str) -> list[bytes]:
     if login is None or may_read(login, keyspace):
         return [b""]
     prefixes: list[bytes] = []
-    for prefix in sorted(it.prefix for it in login.rights.grants if it.keyspace == keyspace):
+    for prefix in sorted(
+        permission.prefix for permission in login.rights.grants if permission.keyspace == keyspace
+    ):
         if not (prefixes and prefix.startswith(prefixes[-1])):
             prefixes.append(prefix)
     return prefixes
@@ -41,5 +47,11 @@ def readable_prefixes(login: Login | None, keyspace: str) -> list[bytes]:
 def keyspace_names(api: Api, login: Login | None) -> list[str]:
     """Return the keyspaces other than `default`, or those in the grants of a user who may not list them."""
     if login is None or login.rights.allows(READ_ALL_KEYS):
-        return [it.name for it in (*api.node.keyspaces(), *api.store.queries.implicit_keyspaces(api.now()))]
-    return sorted({it.keyspace for it in login.rights.grants if it.scope is Scope.KEYS} - {DEFAULT_KEYSPACE})
+        return [
+            definition.name
+            for definition in (*api.node.keyspaces(), *api.store.queries.implicit_keyspaces(api.now()))
+        ]
+    return sorted(
+        {permission.keyspace for permission in login.rights.grants if permission.scope is Scope.KEYS}
+        - {DEFAULT_KEYSPACE}
+    )

@@ -29,7 +29,9 @@ class IncomingChanges:
 
     async def exist(self, keyspace: str, token: str) -> bool | None:
         """Return whether the keyspace has changed after `token`, or None if that is unknown."""
-        if any(it.name == keyspace and it.placement for it in self._api.node.keyspaces()):
+        if any(
+            definition.name == keyspace and definition.placement for definition in self._api.node.keyspaces()
+        ):
             return None  # no bridge uses a sharded keyspace, and its watch would poll other members
         send, notifications = trio.open_memory_channel[dict[str, Any]](1)
 

@@ -43,7 +43,11 @@ def _parts(api: Api, reports: Mapping[str, ShardCounts]) -> Iterator[tuple[str, 
     counts = queries.keys_by_keyspace()
     is_current = queries.completeness is Completeness.CURRENT and not api.node.config.is_witness
     for name in sorted(
-        {DEFAULT_KEYSPACE, *(counts or ()), *(it.name for it in definitions if not it.placement)}
+        {
+            DEFAULT_KEYSPACE,
+            *(counts or ()),
+            *(definition.name for definition in definitions if not definition.placement),
+        }
     ):
         yield name, [counts[name] if counts is not None and is_current else None]
     for definition in definitions:
@@ -57,5 +61,5 @@ def _shard_parts(
     """Yield each shard's count from its primary, or else from the next replica that has reported one."""
     keyspace = id_text(definition.id)
     for location in api.node.claims.locations(definition.id):
-        reported = (reports.get(node_text(it), {}).get(keyspace, {}) for it in location.ready)
-        yield next((it[location.shard] for it in reported if location.shard in it), None)
+        reported = (reports.get(node_text(node), {}).get(keyspace, {}) for node in location.ready)
+        yield next((counts[location.shard] for counts in reported if location.shard in counts), None)

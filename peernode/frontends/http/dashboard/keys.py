@@ -34,7 +34,7 @@ async def prefixes(api: Api, request: HttpRequest) -> HttpResponse:
     limit, size = 1, 0
     for _ in range(DASHBOARD_SCANS_MAX):
         page = await call_for(api, request, "kv.scan", params | {"after": after, "limit": limit})
-        children |= {child: None for it in page["items"] if (child := child_prefix(parent, it["key"]))}
+        children |= {child: None for item in page["items"] if (child := child_prefix(parent, item["key"]))}
         if (after := page["next"]) is None:
             break
         # This is a skip scan: the other keys below a known prefix are never read.
@@ -42,11 +42,13 @@ async def prefixes(api: Api, request: HttpRequest) -> HttpResponse:
             after, limit = last.ljust(KEY_BYTES_MAX, b"\xff"), 1
         else:
             limit = min(4 * limit, DASHBOARD_ROWS_MAX)
-        size += sum(VALUE_BYTES_MAX if it["value"] is None else len(it["value"]) for it in page["items"])
+        size += sum(
+            VALUE_BYTES_MAX if item["value"] is None else len(item["value"]) for item in page["items"]
+        )
         if len(children) >= DASHBOARD_ROWS_MAX or size >= DASHBOARD_SCAN_BYTES_MAX:
             break
         await trio.lowlevel.checkpoint()
-    return HttpResponse(encode_json({"items": [{"prefix": it} for it in children], "next": after}))
+    return HttpResponse(encode_json({"items": [{"prefix": child} for child in children], "next": after}))
 
 
 def child_prefix(parent: bytes, key: bytes) -> bytes:
@@ -75,7 +77,7 @@ async def key_details(api: Api, request: HttpRequest) -> HttpResponse:
     else:
         details = {"type": "counter" if _is_counter(item) else "string"}
     name = api.node.canonical_keyspace_name(keyspace)
-    policy = next((it.policy for it in api.node.keyspaces() if it.name == name), LWW)
+    policy = next((keyspace.policy for keyspace in api.node.keyspaces() if keyspace.name == name), LWW)
     return HttpResponse(encode_json(item | details | {"keyspace": name, "policy": policy}))
 
 

@@ -36,27 +36,27 @@ async def leaves(api: Api, request: HttpRequest) -> HttpResponse:
     `matching` counts those whose user starts with `prefix` and whose row contains `search`, and `matching_attention`
     those of them with problems. `items` has the first with problems, worst first, and then the first without.
     """
-    prefix, search = (request.query.get(it, b"").decode(errors="replace") for it in ("prefix", "search"))
+    prefix, search = (request.query.get(name, b"").decode(errors="replace") for name in ("prefix", "search"))
     views = _counted_views(api)
     may_compare = may_read(request.login, REPORTS_KEYSPACE)
     reports = list(bridge_reports(api)) if views and may_compare else []
-    expected = [it.keyspace for it in expected_copies(api, reports)] if reports else []
+    expected = [copy.keyspace for copy in expected_copies(api, reports)] if reports else []
     if not metered_names(api):
         await _compare_subdirectories(api, request, views, reports)
-    views = sorted((visible_leaf(request.login, it) for it in views), key=_worst_first)
-    matching = [it for it in views if it["user"].startswith(prefix) and _contains(it, search)]
-    troubled = [it for it in matching if it["site_problems"]]
-    fine = [it for it in matching if not it["site_problems"]]
+    views = sorted((visible_leaf(request.login, leaf) for leaf in views), key=_worst_first)
+    matching = [leaf for leaf in views if leaf["user"].startswith(prefix) and _contains(leaf, search)]
+    troubled = [leaf for leaf in matching if leaf["site_problems"]]
+    fine = [leaf for leaf in matching if not leaf["site_problems"]]
     shown = (*troubled[:DASHBOARD_ROWS_MAX], *fine[:DASHBOARD_ROWS_MAX])
     document = {
         "total": len(views),
         "counts": Counter(map(leaf_state, views)),
-        "attention": sum(bool(it["site_problems"]) for it in views),
-        "connected": Counter(it["member"] for it in views if it["connected"]),
+        "attention": sum(bool(leaf["site_problems"]) for leaf in views),
+        "connected": Counter(leaf["member"] for leaf in views if leaf["connected"]),
         "copies": site_copies(views, reports, expected) if may_compare else [],
         "matching": len(matching),
         "matching_attention": len(troubled),
-        "items": [{**it, "state": leaf_state(it), "remarks": leaf_remarks(it)} for it in shown],
+        "items": [{**leaf, "state": leaf_state(leaf), "remarks": leaf_remarks(leaf)} for leaf in shown],
     }
     return HttpResponse(encode_json(document))
 
@@ -71,9 +71,9 @@ def _counted_views(api: Api) -> list[Leaf]:
         return []
     known = api.node.known_leaves(api.now())
     return [
-        it
-        for it in leaf_views(api, known)
-        if not it["replaced"] and (known or api.node.users.user(it["user"]))
+        leaf
+        for leaf in leaf_views(api, known)
+        if not leaf["replaced"] and (known or api.node.users.user(leaf["user"]))
     ]
 
 
@@ -96,7 +96,7 @@ async def _compare_subdirectories(
     This takes one request for each keyspace.
     """
     copies, wholes = defaultdict[str, list[LeafBridge]](list), defaultdict[str, list[Report]](list)
-    for bridge in (it for view in views for it in view["bridges"]):
+    for bridge in (bridge for view in views for bridge in view["bridges"]):
         if bridge.get("subtotal") and bridge["state"] == "idle":
             copies[bridge["keyspace"]].append(bridge)
     for kind, report in reports:
@@ -104,7 +104,7 @@ async def _compare_subdirectories(
             wholes[report["keyspace"]].append(report)
 
     async def compare(keyspace: str) -> None:
-        data = subtotals_request(it["subdirectory"] for it in copies[keyspace])
+        data = subtotals_request(bridge["subdirectory"] for bridge in copies[keyspace])
         with suppress(HttpError):  # the copies then stay "idle"
             replies = await request_reports(api, request, "files", topic_of(keyspace), data)
             current = confirm_directories(wholes[keyspace], replies)[0]

@@ -68,8 +68,8 @@ def site_copies(
             users[subject].add(leaf["user"])
             state = _state_of(leaf, bridge, has_member_copy=members.place_of(subject) is not None)
             copies.append((subject, leaf["user"], state, bridge["equal"]))
-    unsent = {Subject(COMMANDS["keep"], it) for it in expected} - users.keys()
-    copies += ((it, it.keyspace, "no sender", None) for it in sorted(unsent))
+    unsent = {Subject(COMMANDS["keep"], keyspace) for keyspace in expected} - users.keys()
+    copies += ((subject, subject.keyspace, "no sender", None) for subject in sorted(unsent))
     summaries: dict[Subject, SiteCopies] = {}
     for subject, user, state, equal in copies:
         name = _pattern_of(subject.keyspace, user) if len(users[subject]) <= 1 else subject.keyspace
@@ -84,7 +84,7 @@ def site_copies(
         summary["current"] += state is None
         if state and len(summary["others"]) < NAMED_COPIES_MAX:
             summary["others"].append({"user": user, "state": state, "equal": equal})
-    return sorted(summaries.values(), key=lambda it: -it["count"])[:DASHBOARD_BRIDGES_MAX]
+    return sorted(summaries.values(), key=lambda copies: -copies["count"])[:DASHBOARD_BRIDGES_MAX]
 
 
 class MemberPlaces:

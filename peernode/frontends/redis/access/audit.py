@@ -15,7 +15,8 @@ def with_audit(command: Command) -> Command:
     """Make the handlers of a command and its subcommands log their calls, if they are in `ADMIN_NEEDS`."""
     if command.subcommands:
         return replace(
-            command, subcommands={name: with_audit(it) for name, it in command.subcommands.items()}
+            command,
+            subcommands={name: with_audit(subcommand) for name, subcommand in command.subcommands.items()},
         )
     if command.name not in ADMIN_NEEDS or (handler := command.run) is None:
         return command

@@ -134,15 +134,19 @@ def _store(request: CommandRequest) -> Needs:
 
 def _copy(request: CommandRequest) -> Needs:
     _, source, target, *options = request.arguments
-    databases = [_database_at(request.session, it) for it in _option_values(options, b"DB")]
+    databases = [_database_at(request.session, value) for value in _option_values(options, b"DB")]
     yield request.database.need(READ, source)
-    yield from (it.need(WRITE, target) for it in databases[-1:] or [request.database] if it is not None)
+    yield from (
+        database.need(WRITE, target)
+        for database in databases[-1:] or [request.database]
+        if database is not None
+    )
 
 
 def _move(request: CommandRequest) -> Needs:
     _, key, number = request.arguments
     databases = request.database, _database_at(request.session, number)
-    return [it.need(WRITE, key) for it in databases if it is not None]
+    return [database.need(WRITE, key) for database in databases if database is not None]
 
 
 def _matching_keys(request: CommandRequest, pattern: bytes) -> Needs:
@@ -156,7 +160,7 @@ def _scan(request: CommandRequest) -> Needs:
 
 def _tracking(request: CommandRequest) -> Needs:
     prefixes = _option_values(request.arguments[3:], b"PREFIX", b"REDIRECT")
-    return (request.database.need(READ, it) for it in prefixes)
+    return (request.database.need(READ, prefix) for prefix in prefixes)
 
 
 def _script(request: CommandRequest) -> Needs:
@@ -180,8 +184,8 @@ def _only_reads(request: CommandRequest) -> bool:
         if (script := session.frontend.scripts.find(session.user, text)) is None:
             return False
         text = script.text
-    called = [session.commands.get(it.lower()) for it in set(SCRIPT_CALL.findall(text))]
-    return all(it is not None and not it.writes for it in called)
+    called = [session.commands.get(name.lower()) for name in set(SCRIPT_CALL.findall(text))]
+    return all(command is not None and not command.writes for command in called)
 
 
 # Channels
@@ -211,18 +215,18 @@ def _patterns(request: CommandRequest, start: int) -> Needs:
         if (need := _notified_keys(request, READ, prefix)) is not None:
             yield need
             continue
-        numbers = {number for it, number in NOTIFICATION_PREFIXES.items() if it.startswith(prefix)}
+        numbers = {number for known, number in NOTIFICATION_PREFIXES.items() if known.startswith(prefix)}
         if not (numbers and prefix.startswith(NOTIFICATIONS)):
             yield _topic(READ, CHANNEL, prefix)
-        yield from (request.session.frontend.database(it).need(READ) for it in sorted(numbers))
+        yield from (request.session.frontend.database(number).need(READ) for number in sorted(numbers))
 
 
 def _shard_channels(request: CommandRequest, start: int) -> Needs:
-    return (_topic(READ, SHARD, it) for it in request.arguments[start:])
+    return (_topic(READ, SHARD, argument) for argument in request.arguments[start:])
 
 
 def _shard_patterns(request: CommandRequest) -> Needs:
-    return (_topic(READ, SHARD, literal_prefix(it)) for it in request.arguments[2:] or [b"*"])
+    return (_topic(READ, SHARD, literal_prefix(argument)) for argument in request.arguments[2:] or [b"*"])
 
 
 def _publish(request: CommandRequest) -> Needs:
@@ -246,7 +250,7 @@ UNRESTRICTED = """
 """The commands that concern only the user's own connections, or that clients need in order to connect."""
 
 ADMIN_NEEDS: dict[str, Callable[[CommandRequest], Needs]] = {
-    "config|set": lambda it: [it.database.need(ADMIN)],
+    "config|set": lambda request: [request.database.need(ADMIN)],
     "config|resetstat": lambda _: [Permission(ADMIN, Scope.STATUS)],
 }
 """The commands that need the level `admin`. audit.py logs each successful call."""
@@ -258,15 +262,15 @@ _NEEDS_BY_NAMES: dict[str, Callable[[CommandRequest], Needs]] = {
     "copy": _copy,
     "move": _move,
     "scan": _scan,
-    "keys": lambda it: _matching_keys(it, it.arguments[1]),
-    "shard|keys": lambda it: _matching_keys(it, it.arguments[2]),
-    "shard|version": lambda it: [it.database.need(READ, it.arguments[2])],
-    "dbsize randomkey shard|count": lambda it: [it.database.need(READ)],
-    "cluster|countkeysinslot cluster|getkeysinslot shard|slot": lambda it: [it.database.need(READ)],
-    "flushdb shard|flush": lambda it: [it.database.need(WRITE)],
-    "flushall": lambda it: [database.need(WRITE) for database in it.session.frontend.databases],
+    "keys": lambda request: _matching_keys(request, request.arguments[1]),
+    "shard|keys": lambda request: _matching_keys(request, request.arguments[2]),
+    "shard|version": lambda request: [request.database.need(READ, request.arguments[2])],
+    "dbsize randomkey shard|count": lambda request: [request.database.need(READ)],
+    "cluster|countkeysinslot cluster|getkeysinslot shard|slot": lambda request: [request.database.need(READ)],
+    "flushdb shard|flush": lambda request: [request.database.need(WRITE)],
+    "flushall": lambda request: [database.need(WRITE) for database in request.session.frontend.databases],
     "client|tracking": _tracking,
-    "peernode|fence": lambda it: [_lock(it.session, READ, it.arguments[2])],
+    "peernode|fence": lambda request: [_lock(request.session, READ, request.arguments[2])],
     "eval evalsha eval_ro evalsha_ro": _script,
     "script|load script|exists script|flush script|kill": lambda _: [SCRIPTS],
     "fcall fcall_ro function|load function|flush function|list": lambda _: [SCRIPTS],
@@ -274,7 +278,7 @@ _NEEDS_BY_NAMES: dict[str, Callable[[CommandRequest], Needs]] = {
     "psubscribe": partial(_patterns, start=1),
     "ssubscribe": partial(_shard_channels, start=1),
     "publish": _publish,
-    "spublish": lambda it: [_topic(WRITE, SHARD, it.arguments[1])],
+    "spublish": lambda request: [_topic(WRITE, SHARD, request.arguments[1])],
     "pubsub|channels": partial(_patterns, start=2),
     "pubsub|numsub": partial(_channels, start=2),
     "pubsub|numpat": lambda _: [_topic(READ, CHANNEL, b"")],

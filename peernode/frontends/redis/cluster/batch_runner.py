@@ -130,7 +130,7 @@ class BatchRunner:
             return
         for commit, indexes in self._commits.items():
             if commit.error is not None:
-                for index in (it for it in indexes if it < len(self._replies)):
+                for index in (index for index in indexes if index < len(self._replies)):
                     self._replies[index] = error(str(to_command_error(commit.error)))
         self._respond((self._replies, self._written))
 

@@ -48,7 +48,10 @@ def client_id(session: RedisSession) -> ClientId:
 
 
 def count_connections(sessions: Mapping[int, RedisSession], client: ClientId) -> int:
-    return sum(it.is_cluster and not it.subscriptions and client_id(it) == client for it in sessions.values())
+    return sum(
+        session.is_cluster and not session.subscriptions and client_id(session) == client
+        for session in sessions.values()
+    )
 
 
 class GivenMap(NamedTuple):
@@ -109,7 +112,9 @@ class ClientMap:
             others = set[NodeId]()
         elif may_overlap:
             age_s = trio.current_time() - self._session.connected_at_s
-            others = survey.unknown | {node for node, it in survey.reports.items() if it.master_for_s < age_s}
+            others = survey.unknown | {
+                node for node, report in survey.reports.items() if report.master_for_s < age_s
+            }
         else:
             self._check_doubts(survey)
             others = survey.stood_in_for(self._map.me)
@@ -122,12 +127,14 @@ class ClientMap:
 
     async def _survey(self, keyspace: KeyspaceDefinition, shards: dict[NodeId, list[int]]) -> Survey | None:
         """Find out which members the client knows. Return None if no master has given it a slot map."""
-        reports = await self._ask({node: (keyspace.id, it[0]) for node, it in shards.items() if it})
-        if not (reads := [it.last_read for it in reports.values() if it.last_read is not None]):
+        reports = await self._ask(
+            {node: (keyspace.id, numbers[0]) for node, numbers in shards.items() if numbers}
+        )
+        if not (reads := [report.last_read for report in reports.values() if report.last_read is not None]):
             return None
-        read = min(reads, key=lambda it: it.age_s)
-        unknown = {node for node, it in shards.items() if not it and node not in read.masters}
-        unknown |= {node for node, it in reports.items() if not self._knows(node, it, read)}
+        read = min(reads, key=lambda read: read.age_s)
+        unknown = {node for node, numbers in shards.items() if not numbers and node not in read.masters}
+        unknown |= {node for node, report in reports.items() if not self._knows(node, report, read)}
         known = reports.keys() - unknown or (shards.keys() & read.masters) - unknown
         return Survey(reports, read, unknown, min(known, default=None))
 
@@ -140,7 +147,11 @@ class ClientMap:
         for result in results.values():
             if isinstance(result, RequestError) and not legacy.is_unknown_service(result.message):
                 raise CommandError(routing_error(result))
-        return {node: it for node, shard in masters.items() if isinstance(it := results[shard], ClientReport)}
+        return {
+            node: client_report
+            for node, shard in masters.items()
+            if isinstance(client_report := results[shard], ClientReport)
+        }
 
     def _knows(self, node: NodeId, report: ClientReport, read: SlotRead) -> bool:
         is_forgetful = client_id(self._session).library.startswith(FORGETFUL_LIBRARY)
@@ -153,7 +164,7 @@ class ClientMap:
             trio.current_time(),
             count_connections(self._session.sessions, client_id(self._session)),
         )
-        for report in (it for node, it in survey.reports.items() if node not in survey.unknown):
+        for report in (report for node, report in survey.reports.items() if node not in survey.unknown):
             is_new = report.master_for_s < now_s - self._warned_at_s
             has_been_learned = report.connections > 0 or survey.read.age_s < report.master_for_s
             if is_new and has_been_learned and report.connections < connections:

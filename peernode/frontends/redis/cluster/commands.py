@@ -33,7 +33,7 @@ def masters_of(session: RedisSession) -> dict[Master, list[range]]:
 def give_map(session: RedisSession, *, lists_idle: bool) -> dict[Master, list[range]]:
     """Return the masters that a client is to learn of, and remember that it has. Idle ones have no slots."""
     masters = {master: ranges for master, ranges in masters_of(session).items() if ranges or lists_idle}
-    GIVEN_MAPS.get(session.context.api).record(session, (it.node for it in masters))
+    GIVEN_MAPS.get(session.context.api).record(session, (master.node for master in masters))
     return masters
 
 
@@ -49,13 +49,15 @@ def slots(session: RedisSession, _: list[bytes]) -> bytes:
         )
 
     masters = give_map(session, lists_idle=False)
-    rows = sorted((it[0], it[-1], master) for master, ranges in masters.items() for it in ranges)
+    rows = sorted((span[0], span[-1], master) for master, ranges in masters.items() for span in ranges)
     return array([array([number(first), number(last), describe(master)]) for first, last, master in rows])
 
 
 def shards(session: RedisSession, _: list[bytes]) -> bytes:
     def encode(**fields: bytes) -> bytes:
-        return session.encode_map({bulk(name.replace("_", "-").encode()): it for name, it in fields.items()})
+        return session.encode_map(
+            {bulk(name.replace("_", "-").encode()): value for name, value in fields.items()}
+        )
 
     def describe(master: Master, ranges: list[range]) -> bytes:
         host = bulk(master.host.encode())
@@ -70,10 +72,11 @@ def shards(session: RedisSession, _: list[bytes]) -> bytes:
             health=bulk(b"online"),
         )
         return encode(
-            slots=array([number(slot) for it in ranges for slot in (it[0], it[-1])]), nodes=array([node])
+            slots=array([number(slot) for span in ranges for slot in (span[0], span[-1])]),
+            nodes=array([node]),
         )
 
-    return array([describe(*it) for it in give_map(session, lists_idle=True).items()])
+    return array([describe(*slot_range) for slot_range in give_map(session, lists_idle=True).items()])
 
 
 def nodes(session: RedisSession, _: list[bytes]) -> bytes:
@@ -86,20 +89,20 @@ def nodes(session: RedisSession, _: list[bytes]) -> bytes:
     def describe(master: Master) -> str:
         flags, link = ("master", "connected") if master in masters else ("master,fail", "disconnected")
         address = f"{master.host}:{master.port}@{master.peer_port}"
-        served = "".join(f" {it[0]}-{it[-1]}" for it in masters.get(master, ()))
+        served = "".join(f" {span[0]}-{span[-1]}" for span in masters.get(master, ()))
         myself = "myself," if master.node == shard_map.me else ""
         return f"{redis_id(master.node).decode()} {address} {myself}{flags} - 0 0 0 {link}{served}\n"
 
     shards = shards_of(sharded_keyspace(session))
     expected = find_masters(shard_map, {node for shard in shards for node in shard_map.assigned(shard)})
-    taken = {it.address for it in masters}  # a replaced member has the address of its successor
-    failed = [it for it in expected if it.address not in taken]
+    taken = {master.address for master in masters}  # a replaced member has the address of its successor
+    failed = [master for master in expected if master.address not in taken]
     return session.encode_verbatim("".join(map(describe, [*masters, *failed])))
 
 
 def info(session: RedisSession, _: list[bytes]) -> bytes:
     masters = masters_of(session) if session.database.is_sharded else {}
-    served = sum(len(it) for ranges in masters.values() for it in ranges)
+    served = sum(len(span) for ranges in masters.values() for span in ranges)
     fields = {
         "state": "ok" if served == HASH_SLOTS else "fail",
         "slots_assigned": served,
@@ -125,7 +128,7 @@ def myid(session: RedisSession, _: list[bytes]) -> bytes:
 
 
 def replicas(session: RedisSession, arguments: list[bytes]) -> bytes:
-    if all(redis_id(it.node) != arguments[2] for it in masters_of(session)):
+    if all(redis_id(master.node) != arguments[2] for master in masters_of(session)):
         raise CommandError(f"ERR Unknown node {excerpt(arguments[2])}")
     return EMPTY_ARRAY
 

@@ -166,7 +166,7 @@ class ShardClient:
         for shard, call in calls:
             queues[shard].calls.append(call)
         received_bytes, progress_at_s = 0, trio.current_time()
-        while batches := {shard: batch for shard, it in queues.items() if (batch := it.next_batch())}:
+        while batches := {shard: batch for shard, queue in queues.items() if (batch := queue.next_batch())}:
             if self.session.has_login_ended:
                 failure = LOGIN_ENDED
             elif reason := self.session.context.budget.reply_size_error(received_bytes):
@@ -187,7 +187,9 @@ class ShardClient:
         self, commands: list[tuple[ShardId, list[bytes]]], *, is_write: bool = False
     ) -> list[bytes]:
         """Run single commands, and return their replies. Raises `CommandError` if any of them fails."""
-        replies = await self.run([(shard, Call([it])) for shard, it in commands], is_write=is_write)
+        replies = await self.run(
+            [(shard, Call([arguments])) for shard, arguments in commands], is_write=is_write
+        )
         for reply in replies:
             if reply.startswith(b"-"):
                 raise CommandError(reply[1:-2].decode(errors="surrogateescape"))
@@ -199,8 +201,8 @@ class ShardClient:
         """Send one batch to each shard, and return the total size of the replies."""
         session, caller = self.session, caller_of(self.session.login)
         params = {
-            shard: CommandBatch(3 if session.protocol == 3 else 2, it, session.database_number, caller)
-            for shard, it in batches.items()
+            shard: CommandBatch(3 if session.protocol == 3 else 2, calls, session.database_number, caller)
+            for shard, calls in batches.items()
         }
         results = await self.forwarder.call_each("redis.run", params, BatchResult, is_write=is_write)
         size = 0

@@ -31,8 +31,8 @@ class Call(msgspec.Struct, frozen=True, array_like=True):
     def size(self) -> int:
         """An upper bound on the size of the encoded call."""
         return sum(
-            sum(map(len, it)) + ENCODING_OVERHEAD_BYTES * (len(it) + 1)
-            for it in (*self.commands, *self.watched)
+            sum(map(len, arguments)) + ENCODING_OVERHEAD_BYTES * (len(arguments) + 1)
+            for arguments in (*self.commands, *self.watched)
         )
 
 

@@ -32,11 +32,11 @@ def first_reply(replies: list[bytes]) -> bytes:
 
 
 def add_counts(replies: list[bytes]) -> bytes:
-    return number(sum(try_parse_int(it[1:-2]) or 0 for it in replies))
+    return number(sum(try_parse_int(reply[1:-2]) or 0 for reply in replies))
 
 
 def join_arrays(replies: list[bytes]) -> bytes:
-    return array([it.removeprefix(b"*1\r\n") for it in replies])
+    return array([reply.removeprefix(b"*1\r\n") for reply in replies])
 
 
 COMBINERS: dict[str, Combiner] = {
@@ -75,7 +75,10 @@ class CommandRun:
             commands.append(arguments)
             with suppress(CommandError):  # the primary reports the error as that command's reply
                 commands[-1] = self._with_script_text(command, arguments)
-        watched = [(name, it if isinstance(it, bytes) else b"") for (_, name), it in session.watched.items()]
+        watched = [
+            (name, version if isinstance(version, bytes) else b"")
+            for (_, name), version in session.watched.items()
+        ]
         self._add_call(key, Call([*commands, [b"exec"]], watched))
         self._requests.append((1, first_reply))
         self._is_write = True
@@ -94,7 +97,7 @@ class CommandRun:
         replies, output = iter(await self._client.run(self._calls, is_write=self._is_write)), []
         for count, combine in self._requests:
             parts = list(islice(replies, count))
-            output.append(next((it for it in parts if it.startswith(b"-")), None) or combine(parts))
+            output.append(next((part for part in parts if part.startswith(b"-")), None) or combine(parts))
         return b"".join(output)
 
     def _try_add(self, request: list[bytes]) -> bool:

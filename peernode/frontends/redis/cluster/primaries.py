@@ -59,13 +59,15 @@ class LocalPrimaries:
             shard: at_s for shard, at_s in self._redirect_at_s.items() if self.has_just_resigned(shard)
         }
         name = self.state.database(0).name
-        served = [shard for shard, it in self._shards.replicas.items() if it.definition.name == name]
+        served = [
+            shard for shard, replica in self._shards.replicas.items() if replica.definition.name == name
+        ]
         for shard in (*self._changes.shards, *served):
             self._refresh(shard)
         if not self._is_master:
             self.no_master_until_s = self.state.context.now_s
-        self._is_master = any(self._shards.replicas[it].role.is_preferred for it in served)
-        names = {it.name for it in self.state.databases if it.is_sharded}
+        self._is_master = any(self._shards.replicas[shard].role.is_preferred for shard in served)
+        names = {database.name for database in self.state.databases if database.is_sharded}
         if names != self._sharded_names:
             self._sharded_names = names
             self._changes.tracking.invalidate_all()

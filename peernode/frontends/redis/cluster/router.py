@@ -179,7 +179,9 @@ class SlotRouter:
         if session.queue is not None:
             return session.database
         if command.name == "flushall" and not session.is_cluster:
-            is_due = arguments is not self._held and all(it.is_flushable for it in session.frontend.databases)
+            is_due = arguments is not self._held and all(
+                database.is_flushable for database in session.frontend.databases
+            )
             return (
                 self._reply_later(partial(self._flush_sharded, arguments, session.replies_to_skip))
                 if is_due
@@ -205,7 +207,7 @@ class SlotRouter:
         own, shard_map, is_cluster = shards_of(keyspace), self._shards.map, self._session.is_cluster
         if is_cluster:
             check_full_coverage(self._session.context.api, keyspace)
-            own = [own[it] for it in shards_by_primary(shard_map, keyspace)[shard_map.me]]
+            own = [own[number] for number in shards_by_primary(shard_map, keyspace)[shard_map.me]]
 
         async def extend() -> list[ShardId]:
             if not is_cluster or command.name == "randomkey":
@@ -222,7 +224,10 @@ class SlotRouter:
         session = self._session
         if session.queue is None or session.has_queue_error:
             return session.database
-        if any((keyspace or it.is_sharded) and it.name != session.database.name for it, _ in session.watched):
+        if any(
+            (keyspace or database.is_sharded) and database.name != session.database.name
+            for database, _ in session.watched
+        ):
             raise CommandError(f"{DISCARDED} it uses a sharded database and another one; use only one")
         if keyspace is None:
             return session.database

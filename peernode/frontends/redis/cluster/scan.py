@@ -51,7 +51,7 @@ class ShardScanner:
             self._started_with[flag] = shards
         # A client with a pool may continue on another connection. It may get keys twice, but must miss none.
         covered = {*own, *self._started_with.get(flag, every if flag else ())}
-        remaining = [it for it in every[index:] if it in covered or (cursor and it[1] == index)]
+        remaining = [shard for shard in every[index:] if shard in covered or (cursor and shard[1] == index)]
         if not remaining:
             return array([bulk(b"0"), EMPTY_ARRAY])
         shard, *later = remaining

@@ -32,13 +32,15 @@ def keys(session: RedisSession, arguments: list[bytes]) -> bytes:
     pattern, after = arguments[2:]
     entries, last = session.database.page(literal_prefix(pattern), after or None, SCANNED_MAX)
     matches = compile_glob(pattern).fullmatch
-    return msgspec.msgpack.encode(Page(last, keys=[it.key for it in entries if matches(it.key)]))
+    return msgspec.msgpack.encode(Page(last, keys=[entry.key for entry in entries if matches(entry.key)]))
 
 
 def keys_in_slot(session: RedisSession, arguments: list[bytes]) -> bytes:
     slot = parse_int(arguments[2])
     entries, last = session.database.page(b"", arguments[3] or None, SCANNED_MAX)
-    return msgspec.msgpack.encode(Page(last, keys=[it.key for it in entries if hash_slot(it.key) == slot]))
+    return msgspec.msgpack.encode(
+        Page(last, keys=[entry.key for entry in entries if hash_slot(entry.key) == slot])
+    )
 
 
 def count(session: RedisSession, arguments: list[bytes]) -> bytes:
@@ -52,7 +54,7 @@ def flush(session: RedisSession, arguments: list[bytes]) -> bytes:
     database = session.database
     unlisted = [] if arguments[2] else list(database.queries.collections.keys_awaiting_repair(database.id))
     entries, last = database.page(b"", arguments[2] or None, PAGE_SIZE)
-    for key in (*unlisted, *(it.key for it in entries)):
+    for key in (*unlisted, *(entry.key for entry in entries)):
         database.delete(key)
     return msgspec.msgpack.encode(Page(last))
 

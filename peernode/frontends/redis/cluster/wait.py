@@ -30,11 +30,11 @@ async def wait(client: ShardClient, arguments: list[bytes]) -> bytes:
         results: list[int | RequestError] = []
         for positions in client.written.rounds():
             poll_ms = min(max(0, ceil((deadline_s - trio.current_time()) * 1000)), WAIT_POLL_MS)
-            requests = {shard: AckRequest(it, replicas, poll_ms) for shard, it in positions.items()}
+            requests = {shard: AckRequest(heads, replicas, poll_ms) for shard, heads in positions.items()}
             results += (
                 await client.forwarder.call_each("redis.wait", requests, int, is_long_poll=True)
             ).values()
-        count = min(it if isinstance(it, int) else 0 for it in results)
+        count = min(result if isinstance(result, int) else 0 for result in results)
         if (
             count >= replicas
             or trio.current_time() >= deadline_s

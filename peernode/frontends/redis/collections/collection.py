@@ -185,5 +185,7 @@ def prepare_copy(
         return partial(target.put, new_key, value or b"", state.deadline_ms)
     members = CollectionView(source, key, state.kind).members
     check_row_count(len(members))
-    changes: list[MemberUpdate] = [(it.name, it.value, it.expires_ms) for it in members.values()]
+    changes: list[MemberUpdate] = [
+        (member.name, member.value, member.expires_ms) for member in members.values()
+    ]
     return partial(replace_collection, target, new_key, state.kind, changes, state.deadline_ms)

@@ -132,9 +132,11 @@ def scan_members(session: RedisSession, arguments: list[bytes], kind: Collection
     else:
         # The next page starts at the cursor inclusively, so it returns the last member that this page visited.
         next_cursor = max(cursor_of(page.next), (start >> CURSOR_SHIFT) + 2)
-        members = [it for it in page.members if cursor_of(name_hash(it.name)) < next_cursor]
+        members = [member for member in page.members if cursor_of(name_hash(member.name)) < next_cursor]
     matches, width = compile_glob(pattern).fullmatch, 2 if with_values else 1
-    items = [part for it in members if matches(it.name) for part in (it.name, it.value)[:width]]
+    items = [
+        part for member in members if matches(member.name) for part in (member.name, member.value)[:width]
+    ]
     return array([bulk(b"%d" % next_cursor), bulk_array(session, items)])
 
 

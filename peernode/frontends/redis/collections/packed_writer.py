@@ -218,7 +218,7 @@ class PackedWriter:
                 self._store(database, entry.key, kind, stored_fields, combined)
             else:  # a field that the other node has replaced must not return after it drops the tombstone
                 self._recent_writes[full_key] = recent._replace(
-                    fields={name: it for name, it in own_fields.items() if combined[name] == it}
+                    fields={name: field for name, field in own_fields.items() if combined[name] == field}
                 )
         except CommandError as exc:  # the merged value is too large, or writes are refused
             self._context.log.repeated("redis.hash_not_merged", why=str(exc))
@@ -226,7 +226,7 @@ class PackedWriter:
 
 def drop_tombstones(fields: Fields, kind: CollectionKind, now_ms: int) -> None:
     """Remove field tombstones from `fields`, oldest first, until the age, count and size limits are met."""
-    tombstones = sorted((it.written_ms, name) for name, it in fields.items() if it.value is None)
+    tombstones = sorted((field.written_ms, name) for name, field in fields.items() if field.value is None)
     excess_bytes = len(encode(kind, fields)) - VALUE_BYTES_MAX if tombstones else 0
     for index, (written_ms, name) in enumerate(tombstones):
         if (
@@ -251,19 +251,23 @@ def encode_checked(fields: Fields, kind: CollectionKind) -> bytes:
 
 def live_fields(fields: Fields) -> dict[bytes, tuple[bytes, int]]:
     """Return the value and deadline of each field that is not a tombstone."""
-    return {name: (it.value, it.expires_ms) for name, it in fields.items() if it.value is not None}
+    return {
+        name: (field.value, field.expires_ms) for name, field in fields.items() if field.value is not None
+    }
 
 
 def last_deadline_ms(fields: Fields) -> int:
     """Return the time at which the last live field expires, or 0 if any live field has no TTL."""
-    deadlines = [it.expires_ms for it in fields.values() if it.value is not None]
+    deadlines = [field.expires_ms for field in fields.values() if field.value is not None]
     return max(deadlines, default=0) if all(deadlines) else 0
 
 
 def expire_fields(time_ms: int, fields: Fields) -> Fields:
     """Return a copy of `fields` in which the fields that have expired by `time_ms` are tombstones."""
     return fields | {
-        name: PackedField(it.written_ms, None) for name, it in fields.items() if 0 < it.expires_ms <= time_ms
+        name: PackedField(field.written_ms, None)
+        for name, field in fields.items()
+        if 0 < field.expires_ms <= time_ms
     }
 
 

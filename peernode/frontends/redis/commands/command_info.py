@@ -44,7 +44,10 @@ class CommandReplies:
     def info(self, session: RedisSession, arguments: list[bytes]) -> bytes:
         matches = self._look_up(arguments[2:])
         return array(
-            [session.null_array if it is None else describe_command(session, it) for _, it in matches]
+            [
+                session.null_array if command is None else describe_command(session, command)
+                for _, command in matches
+            ]
         )
 
     def docs(self, session: RedisSession, arguments: list[bytes]) -> bytes:
@@ -59,7 +62,11 @@ class CommandReplies:
 
     def list_names(self, _: RedisSession, arguments: list[bytes]) -> bytes:
         commands = [command for name, command in self._table.items() if name.islower()]
-        names = [it.name.encode() for command in commands for it in (command, *command.subcommands.values())]
+        names = [
+            variant.name.encode()
+            for command in commands
+            for variant in (command, *command.subcommands.values())
+        ]
         match [word.upper() if index < 2 else word for index, word in enumerate(arguments[2:])]:
             case []:
                 pass

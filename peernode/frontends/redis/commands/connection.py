@@ -177,23 +177,27 @@ def is_pubsub_type(kind: bytes) -> bool | None:
 
 def visible_sessions(session: RedisSession) -> list[RedisSession]:
     """Return the clients that a client may list and disconnect: all for `default`, and their own for a user."""
-    return [it for it in session.sessions.values() if session.login is None or it.user == session.user]
+    return [
+        redis_session
+        for redis_session in session.sessions.values()
+        if session.login is None or redis_session.user == session.user
+    ]
 
 
 def client_list(session: RedisSession, arguments: list[bytes]) -> bytes:
     options, sessions = arguments[2:], visible_sessions(session)
     listed = list(sessions)
     if options and options[0].upper() == b"TYPE" and len(options) == 2:
-        listed = [it for it in sessions if bool(it.subscriptions) is is_pubsub_type(options[1])]
+        listed = [other for other in sessions if bool(other.subscriptions) is is_pubsub_type(options[1])]
     elif options and options[0].upper() == b"ID" and len(options) > 1:
         client_ids = {try_parse_int(text) for text in options[1:]}
         if None in client_ids:
             raise CommandError("ERR Invalid client ID")
-        listed = [it for it in sessions if it.client_id in client_ids]
+        listed = [other for other in sessions if other.client_id in client_ids]
     elif options:
         raise CommandError(SYNTAX_ERROR)
     session.context.budget.check_reply(
-        sum(len(it.name) + sum(map(len, it.library.values())) for it in listed)
+        sum(len(other.name) + sum(map(len, other.library.values())) for other in listed)
     )
     return session.encode_verbatim("".join(map(describe_client, listed)))
 
@@ -243,7 +247,7 @@ def client_kill(session: RedisSession, arguments: list[bytes]) -> bytes:
     """
     candidates = visible_sessions(session)
     if len(arguments) == 3:
-        targets = [it for it in candidates if it.address.encode() == arguments[2]]
+        targets = [other for other in candidates if other.address.encode() == arguments[2]]
         if not targets:
             raise CommandError("ERR No such client")
         _kill(targets, session)

@@ -56,7 +56,9 @@ def hdel(session: RedisSession, arguments: list[bytes]) -> bytes:
 def hgetall(session: RedisSession, arguments: list[bytes]) -> bytes:
     fields = hash_at(session, arguments[1]).members
     header = b"*%d" % (2 * len(fields)) if session.protocol == 2 else b"%%%d" % len(fields)
-    return bulk_array(session, [part for it in fields.values() for part in (it.name, it.value)], header)
+    return bulk_array(
+        session, [part for member in fields.values() for part in (member.name, member.value)], header
+    )
 
 
 def hkeys(session: RedisSession, arguments: list[bytes]) -> bytes:
@@ -64,7 +66,7 @@ def hkeys(session: RedisSession, arguments: list[bytes]) -> bytes:
 
 
 def hvals(session: RedisSession, arguments: list[bytes]) -> bytes:
-    return bulk_array(session, [it.value for it in hash_at(session, arguments[1]).members.values()])
+    return bulk_array(session, [member.value for member in hash_at(session, arguments[1]).members.values()])
 
 
 def hlen(session: RedisSession, arguments: list[bytes]) -> bytes:

@@ -96,7 +96,7 @@ def clients(session: RedisSession) -> dict[str, object]:
         "connected_clients": len(sessions),
         "maxclients": CLIENTS_MAX,
         "blocked_clients": 0,
-        "pubsub_clients": sum(bool(it.subscriptions) for it in sessions),
+        "pubsub_clients": sum(bool(other.subscriptions) for other in sessions),
     }
 
 
@@ -135,7 +135,13 @@ def stats(session: RedisSession) -> dict[str, object]:
         "evicted_keys": 0,
         "keyspace_hits": context.counts.hits,
         "keyspace_misses": context.counts.misses,
-        "pubsub_channels": len({channel for it in session.sessions.values() for channel in it.subscriptions}),
+        "pubsub_channels": len(
+            {
+                channel
+                for redis_session in session.sessions.values()
+                for channel in redis_session.subscriptions
+            }
+        ),
     }
 
 
@@ -175,7 +181,7 @@ def keyspace(session: RedisSession) -> dict[str, object]:
             counts = [part.key_counts() or (0, 0) for part in parts]
         except CommandError:
             continue  # the keyspace is sharded or unusable, but clients need INFO in order to connect
-        keys, keys_with_ttl = sum(it[0] for it in counts), sum(it[1] for it in counts)
+        keys, keys_with_ttl = sum(count[0] for count in counts), sum(count[1] for count in counts)
         if keys:
             fields[f"db{database_number}"] = f"keys={keys},expires={keys_with_ttl},avg_ttl=0"
     return fields
@@ -204,7 +210,7 @@ def config_get(session: RedisSession, arguments: list[bytes]) -> bytes:
         session.context.budget.checkpoint()
         requested.update(filter(compile_glob(pattern.lower()).fullmatch, settings))
     return session.encode_map(
-        {bulk(name): bulk(it.encode()) for name, it in settings.items() if name in requested}
+        {bulk(name): bulk(value.encode()) for name, value in settings.items() if name in requested}
     )
 
 

@@ -234,7 +234,9 @@ def flushdb(session: RedisSession, arguments: list[bytes]) -> bytes | DeferredRe
 def flushall(session: RedisSession, arguments: list[bytes]) -> bytes | DeferredReply:
     check_flush(arguments)
     # Outside of scripts and transactions, `SlotRouter` has already flushed the sharded databases.
-    databases = [it for it in session.frontend.databases if session.is_atomic or not it.is_sharded]
+    databases = [
+        database for database in session.frontend.databases if session.is_atomic or not database.is_sharded
+    ]
     return session.run_incrementally(_flush(databases))
 
 

@@ -51,7 +51,7 @@ def unsubscribe_command(kind: str) -> Command:
     def run(session: RedisSession, arguments: list[bytes]) -> bytes:
         replies = []
         for channel_name in arguments[1:] or [
-            it for channel_kind, it in session.subscriptions if channel_kind == kind
+            name for channel_kind, name in session.subscriptions if channel_kind == kind
         ]:
             session.context.budget.keep_alive()
             session.frontend.pubsub.unsubscribe(session, (kind, channel_name))
@@ -121,8 +121,8 @@ def encode_counts(
     return array(
         [
             part
-            for it in iter_with_budget(session, names)
-            for part in (bulk(it), number(count((kind, it), others)))
+            for name in iter_with_budget(session, names)
+            for part in (bulk(name), number(count((kind, name), others)))
         ]
     )
 

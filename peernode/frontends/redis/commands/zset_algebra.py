@@ -61,7 +61,9 @@ def combine_scores(
             case b"WITHSCORES", _:
                 with_scores = True
             case b"WEIGHTS", _ if len(options) >= count:
-                weights = [parse_double(it, "ERR weight value is not a float") for it in options[:count]]
+                weights = [
+                    parse_double(option, "ERR weight value is not a float") for option in options[:count]
+                ]
                 options = options[count:]
             case b"AGGREGATE", [aggregate_name, *options] if aggregate_name.upper() in AGGREGATES:
                 aggregate = AGGREGATES[aggregate_name.upper()]

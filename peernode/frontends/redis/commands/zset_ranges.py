@@ -55,7 +55,7 @@ def parse_bounds(by: RangeKind, low: bytes, high: bytes) -> RankSelector:
             (bisect_right if excludes_min else bisect_left)(ranked, min_score, key=SCORE),
             (bisect_left if excludes_max else bisect_right)(ranked, max_score, key=SCORE),
         )
-    if not all(it in (b"-", b"+") or it[:1] in (b"(", b"[") for it in (low, high)):
+    if not all(bound in (b"-", b"+") or bound[:1] in (b"(", b"[") for bound in (low, high)):
         raise CommandError("ERR min or max not valid string range item")
     return lambda ranked: range(rank_of_bound(ranked, low, b"("), rank_of_bound(ranked, high, b"["))
 

@@ -264,7 +264,12 @@ def pop_command(name: str, step: int) -> Command:
 COMMANDS = (
     Command("zadd", -4, zadd, KEY, writes=True, events=("z zadd",)),
     Command(
-        "zincrby", 4, lambda at, it: zadd(at, it, frozenset([b"INCR"])), KEY, writes=True, events=("z zincr",)
+        "zincrby",
+        4,
+        lambda at, arguments: zadd(at, arguments, frozenset([b"INCR"])),
+        KEY,
+        writes=True,
+        events=("z zincr",),
     ),
     Command("zrem", -3, zrem, KEY, writes=True, events=("z zrem",)),
     Command("zmpop", -4, zmpop, key_count_at=1, writes=True, events=("z zpopmin",), indexed=ALL_KEYS),

@@ -28,7 +28,9 @@ class CommandCaller:
 
     def __call__(self, *arguments: bytes | int) -> bytes:
         """Execute a Redis command, and return its reply encoded in RESP2."""
-        reply = self._call([it if isinstance(it, bytes) else b"%d" % it for it in arguments], 2)
+        reply = self._call(
+            [argument if isinstance(argument, bytes) else b"%d" % argument for argument in arguments], 2
+        )
         if reply.startswith(b"-"):
             raise CommandError(reply[1:-2].decode(errors="surrogateescape"))
         return reply

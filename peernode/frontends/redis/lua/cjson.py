@@ -98,7 +98,7 @@ class Cjson:
                 for index in range(length)
             ]
             return f"[{','.join(items)}]"
-        fields = [f"{self._encode_key(key)}:{self._encode_value(it, depth + 1)}" for key, it in pairs]
+        fields = [f"{self._encode_key(key)}:{self._encode_value(item, depth + 1)}" for key, item in pairs]
         return f"{{{','.join(fields)}}}"
 
     def _encode_key(self, key: object) -> str:

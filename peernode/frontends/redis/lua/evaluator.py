@@ -133,7 +133,7 @@ class Evaluator:
         elif opcode == LEN and isinstance(value := slots[b], bytes | dict):
             return float(len(value) if isinstance(value, bytes) or 1 in value else 0)
         elif opcode == CONCAT:
-            return b"".join(self._count([to_string(it) for it in slots[b : c + 1]]))
+            return b"".join(self._count([to_string(slot) for slot in slots[b : c + 1]]))
         elif opcode == NEWTABLE:
             return {}
         raise NeedsLua
@@ -141,7 +141,10 @@ class Evaluator:
     def _call_function(self, function: object, arguments: list[object]) -> object:
         if function in ("redis.call", "redis.pcall"):
             command = self._count(
-                [format_double(it) if type(it) is float else to_string(it) for it in arguments]
+                [
+                    format_double(argument) if type(argument) is float else to_string(argument)
+                    for argument in arguments
+                ]
             )
             reply = self._call(command)
             self.executed.append((command, reply))
@@ -153,7 +156,7 @@ class Evaluator:
         elif function == "tostring" and arguments:
             return to_string(arguments[0])
         elif type(function) is str and function in MATH and arguments:
-            return MATH[function]([to_number(it) for it in arguments])
+            return MATH[function]([to_number(argument) for argument in arguments])
         raise NeedsLua
 
     def _count(self, strings: list[bytes]) -> list[bytes]:
@@ -174,7 +177,7 @@ def index(table: object, key: object) -> object:
 
 def new_table(items: list[object]) -> dict[int, object]:
     """Return a table of scalars. A nil would make its length ambiguous, and nested tables can grow exponentially."""
-    if not all(type(it) in (bytes, float, bool) for it in items):
+    if not all(type(item) in (bytes, float, bool) for item in items):
         raise NeedsLua
     return dict(enumerate(items, 1))
 

@@ -40,22 +40,24 @@ def library_functions(values: LuaConverter, cjson: Cjson) -> dict[bytes, Callabl
         "struct.pack": structs.pack,
         "struct.unpack": structs.unpack,
         "struct.size": structs.size,
-        "cmsgpack.pack": lambda first, *more: b"".join(pack_value(values, it, 0) for it in (first, *more)),
+        "cmsgpack.pack": lambda first, *more: b"".join(
+            pack_value(values, value, 0) for value in (first, *more)
+        ),
         "cmsgpack.unpack": lambda text: unpack_values(values, text)[1:],
         "cmsgpack.unpack_one": lambda text, offset=None: unpack_limit(values, text, 1, offset),
         "cmsgpack.unpack_limit": partial(unpack_limit, values),
         "bit.tobit": to_int32,
-        "bit.bnot": lambda it: ~to_int32(it),
+        "bit.bnot": lambda value: ~to_int32(value),
         "bit.band": partial(reduce_bits, operator.and_),
         "bit.bor": partial(reduce_bits, operator.or_),
         "bit.bxor": partial(reduce_bits, operator.xor),
-        "bit.lshift": lambda it, by: to_int32(to_int32(it) << to_int32(by) % BITS),
-        "bit.rshift": lambda it, by: to_int32(to_int32(it) % (1 << BITS) >> to_int32(by) % BITS),
-        "bit.arshift": lambda it, by: to_int32(it) >> to_int32(by) % BITS,
+        "bit.lshift": lambda value, by: to_int32(to_int32(value) << to_int32(by) % BITS),
+        "bit.rshift": lambda value, by: to_int32(to_int32(value) % (1 << BITS) >> to_int32(by) % BITS),
+        "bit.arshift": lambda value, by: to_int32(value) >> to_int32(by) % BITS,
         "bit.rol": rotate_left,
-        "bit.ror": lambda it, by: rotate_left(it, -to_int32(by)),
-        "bit.bswap": lambda it: int.from_bytes(
-            to_int32(it).to_bytes(4, "big", signed=True), "little", signed=True
+        "bit.ror": lambda value, by: rotate_left(value, -to_int32(by)),
+        "bit.bswap": lambda value: int.from_bytes(
+            to_int32(value).to_bytes(4, "big", signed=True), "little", signed=True
         ),
         "bit.tohex": tohex,
         "format_integer": format_integer,
@@ -67,8 +69,8 @@ def library_functions(values: LuaConverter, cjson: Cjson) -> dict[bytes, Callabl
         return (
             values.table(
                 {
-                    name.encode(): partial(protected_call, f"cjson.{name}", it)
-                    for name, it in instance_functions
+                    name.encode(): partial(protected_call, f"cjson.{name}", function)
+                    for name, function in instance_functions
                 }
             ),
         )
@@ -106,7 +108,7 @@ def format_integer(flags: bytes, kind: bytes, number: float) -> bytes:
     if not is_signed:
         integer, flags = integer & UINT64_MAX, flags.translate(None, b"+ ")
     if b"." in flags:  # with a precision, C ignores the flag 0
-        flags = re.sub(rb"^[-+ #0]+", lambda it: it[0].replace(b"0", b""), flags)
+        flags = re.sub(rb"^[-+ #0]+", lambda match: match[0].replace(b"0", b""), flags)
     return ((b"%" + flags + kind) % integer).replace(b"0o", b"0")
 
 
@@ -137,8 +139,8 @@ def pack_value(values: LuaConverter, value: Any, depth: int) -> bytes:
     if len(items) == len(pairs):
         head = packer.pack_array_header(len(items))
     else:
-        head, items = packer.pack_map_header(len(pairs)), [it for pair in pairs for it in pair]
-    return bytes(head) + b"".join(pack_value(values, it, depth + 1) for it in items)
+        head, items = packer.pack_map_header(len(pairs)), [item for pair in pairs for item in pair]
+    return bytes(head) + b"".join(pack_value(values, item, depth + 1) for item in items)
 
 
 def unpack_values(

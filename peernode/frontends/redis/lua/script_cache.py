@@ -65,7 +65,7 @@ class ScriptCache:
         return self._loaded.get((user, sha.lower()))
 
     def clear(self, user: str) -> None:
-        for key in [it for it in self._loaded if it[0] == user]:
+        for key in [loaded for loaded in self._loaded if loaded[0] == user]:
             self._bytes -= len(self._loaded.pop(key).text) + LOADED_OVERHEAD_BYTES
 
 
@@ -82,9 +82,9 @@ def parse_shebang_flags(text: bytes) -> list[bytes]:
     engine, *options = text.partition(b"\n")[0].split() if text.startswith(b"#!") else [b"#!lua"]
     if engine != b"#!lua":
         raise CommandError(f"ERR Unexpected engine in script shebang: {excerpt(engine)}")
-    if other := [it for it in options if not it.startswith(b"flags=")]:
+    if other := [option for option in options if not option.startswith(b"flags=")]:
         raise CommandError(f"ERR Unknown lua shebang option: {excerpt(other[0])}")
-    flags = [flag for it in options for flag in it.removeprefix(b"flags=").split(b",") if flag]
+    flags = [flag for option in options for flag in option.removeprefix(b"flags=").split(b",") if flag]
     if unknown := [flag for flag in flags if flag not in FLAGS]:
         raise CommandError(f"ERR Unexpected flag in script shebang: {excerpt(unknown[0])}")
     return flags

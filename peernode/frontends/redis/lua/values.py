@@ -55,11 +55,12 @@ class LuaConverter:
                 raise ValueError("Found too many nested data structures")
             convert = self.from_decoded
             pairs = [
-                (convert(key, None, levels - 1), convert(it, null, levels - 1)) for key, it in decoded.items()
+                (convert(key, None, levels - 1), convert(item, null, levels - 1))
+                for key, item in decoded.items()
             ]
             if any(type(key) is float and isnan(key) for key, _ in pairs):
                 raise ValueError("table index is NaN")  # Lua's own error would deadlock lupa
-            return self.table({key: it for key, it in pairs if key is not None})
+            return self.table({key: item for key, item in pairs if key is not None})
         if isinstance(decoded, str):
             return decoded.encode(errors="surrogateescape")
         if isinstance(decoded, bool | bytes):
@@ -137,7 +138,7 @@ class LuaConverter:
             return self._encode_bounded(item, protocol, is_resp3=is_resp3, depth=depth + 1)
 
         return self._encode_tagged_table(value, protocol, encode_item) or array(
-            [encode_item(it) for it in self.sequence(value)]
+            [encode_item(item) for item in self.sequence(value)]
         )
 
     def _encode_tagged_table(self, table: object, protocol: int, encode_item: Any) -> bytes | None:
@@ -160,15 +161,17 @@ class LuaConverter:
             if isinstance(text_format, bytes) and isinstance(text, bytes):
                 return bulk(text) if protocol == 2 else b"=" + bulk(b"%-3.3b:%b" % (text_format, text))[1:]
         if self._lua_type(pairs := self.rawget(table, b"map")) == "table":
-            items = [encode_item(it) for pair in pairs.items() for it in pair]
+            items = [encode_item(item) for pair in pairs.items() for item in pair]
             return array(items) if protocol == 2 else b"%%%d\r\n%b" % (len(items) // 2, b"".join(items))
         if self._lua_type(members := self.rawget(table, b"set")) == "table":
-            return (b"*" if protocol == 2 else b"~") + array([encode_item(it) for it in members.keys()])[1:]  # noqa: SIM118
+            return (b"*" if protocol == 2 else b"~") + array([encode_item(key) for key in members.keys()])[1:]  # noqa: SIM118
         return None
 
     def sequence(self, table: object) -> list[Any]:
         """Return the elements of a Lua table from index 1 up to the first nil."""
-        return list(takewhile(lambda it: it is not None, (self.rawget(table, index) for index in count(1))))
+        return list(
+            takewhile(lambda item: item is not None, (self.rawget(table, index) for index in count(1)))
+        )
 
 
 def string_argument(value: object) -> bytes:

@@ -146,7 +146,9 @@ class LuaWorker:
         self._lua.set_max_memory(0)
         try:
             results = function(*arguments)
-            needed = sum(len(it) for it in results if type(it) is bytes) + RESULT_BYTES * len(results)
+            needed = sum(len(result) for result in results if type(result) is bytes) + RESULT_BYTES * len(
+                results
+            )
             if self._lua.get_memory_used() + needed > CALL_BYTES_MAX:
                 raise MemoryError
         except MemoryError:
@@ -158,14 +160,17 @@ class LuaWorker:
 
     def _call_command(self, protocol: int, *lua_arguments: Any) -> tuple[bool, object]:
         """Have the daemon execute a script's Redis command. Return (success, the reply as a Lua value)."""
-        arguments = [format_double(it) if type(it) in (int, float) else it for it in lua_arguments]
+        arguments = [
+            format_double(argument) if type(argument) in (int, float) else argument
+            for argument in lua_arguments
+        ]
         reply = BAD_ARGUMENT_TYPE
         if self._executed:
             if (
                 self._executed[-1][0] == arguments
             ):  # otherwise the script fails the assertion in `_run_script`
                 reply = self._executed.pop()[1]
-        elif all(type(it) is bytes for it in arguments):
+        elif all(type(argument) is bytes for argument in arguments):
             self._send(CALL, arguments, protocol)
             (reply,) = self._receive()
         return not reply.startswith(b"-"), self._values.from_reply(reply)

@@ -365,7 +365,7 @@ def _read_quoted(line: bytes, offset: int, word: bytearray) -> int | None:
             if (
                 line[offset + 1] == 0x78
                 and len(digits) == 2
-                and all(it in b"0123456789abcdefABCDEF" for it in digits)
+                and all(digit in b"0123456789abcdefABCDEF" for digit in digits)
             ):
                 word.append(int(digits, 16))
                 offset += 4

@@ -113,7 +113,7 @@ class Comparison:
         when the member no longer reports it as damaged, because only then is the key known not to exist.
         """
         if gaps := self._state.gaps:
-            self._state.gaps = [it for it in gaps if self._mirror.ranges.may_read(it.owner)]
+            self._state.gaps = [gap for gap in gaps if self._mirror.ranges.may_read(gap.owner)]
             self.stored.is_outdated |= self._state.gaps != gaps
         if is_current and not self.may_be_sparse:
             self._state.dense_ms, self.stored.is_outdated = self._root.time.time_ms(turn.now), True
@@ -121,7 +121,7 @@ class Comparison:
 
     def apply(self, turn: Turn, rows: list[Row]) -> None:
         """Apply a member's rows, except those of a key with a corrupt internal row, whose value would be wrong."""
-        partial = {it.owner for it in self._state.gaps if it.owner != it.full_key}
+        partial = {gap.owner for gap in self._state.gaps if gap.owner != gap.full_key}
         lost = {owner for owner in partial if self._replica.newest(owner) is None}
         for row in rows if self.is_doubtful else ():
             if (
@@ -137,13 +137,13 @@ class Comparison:
         which rows it has lost.
         """
         present = {row.full_key for row in page.rows}
-        absent = [(key, it) for (key, _, _), it in local if (it.keyspace, it.key) not in present]
+        absent = [(key, entry) for (key, _, _), entry in local if (entry.keyspace, entry.key) not in present]
         for _, entry in absent:
             if _may_be_lost(entry, page) and self._replica.is_newest(entry):
                 self._supply(turn, entry)
         if not self.is_doubtful:
             self._mirror.apply(
-                turn, [Row.absent((keyspace, key), (it.keyspace, it.key)) for key, it in absent]
+                turn, [Row.absent((keyspace, key), (entry.keyspace, entry.key)) for key, entry in absent]
             )
 
     def apply_page(self, turn: Turn, span: FullKey, after: Position, page: Page) -> None:
@@ -153,18 +153,18 @@ class Comparison:
             position = gap.row.position
             return is_within(gap.owner, [span]) and after < position <= (page.until or position)
 
-        known = {it.row: it for it in self._state.gaps if is_on_page(it)}
+        known = {gap.row: gap for gap in self._state.gaps if is_on_page(gap)}
         found = [known.get(row) or Gap(span[0], row, self._holds(span[0], row)) for row in page.damaged]
-        gaps = [it for it in self._state.gaps if not is_on_page(it)] + found
+        gaps = [gap for gap in self._state.gaps if not is_on_page(gap)] + found
         self.is_doubtful = page.is_doubtful or len(gaps) > DAMAGED_ROWS_MAX
         self._mirror.differs |= len(gaps) > DAMAGED_ROWS_MAX
         for gap in found:
             if gap.is_held and page.wants_damaged:
                 self._return(turn, gap)
-            elif all(self._lacks(it) for it in gaps if it.owner == gap.owner):
+            elif all(self._lacks(other_gap) for other_gap in gaps if other_gap.owner == gap.owner):
                 self._drop_incomplete(turn, gap.owner)
         self.stored.is_outdated |= known.keys() != set(page.damaged)
-        self._mirror.differs |= any(self._lacks(known[it]) for it in known.keys() - set(page.damaged))
+        self._mirror.differs |= any(self._lacks(known[row]) for row in known.keys() - set(page.damaged))
         self._state.gaps = gaps[:DAMAGED_ROWS_MAX]
         for row in page.rows if page.lost_ms else ():
             local = self._replica.newest(row.full_key)
@@ -182,8 +182,13 @@ class Comparison:
         """
         store, until = self._root.store, page.until
         stored = read_range(store, span, after, {} if page.is_sparse else None)
-        read = list(islice(takewhile(lambda it: until is None or it[0] <= until, stored), LOCAL_ROWS_MAX))
-        damaged = {it.row.position for it in self._state.gaps if it.keyspace == span[0]}
+        read = list(
+            islice(
+                takewhile(lambda keyed_entry: until is None or keyed_entry[0] <= until, stored),
+                LOCAL_ROWS_MAX,
+            )
+        )
+        damaged = {gap.row.position for gap in self._state.gaps if gap.keyspace == span[0]}
         rows = [
             (position, entry)
             for position, entry in read
@@ -236,7 +241,7 @@ class Comparison:
             self._replica.force_watch_resync(turn, owner[0])
 
     def _save(self, turn: Turn, also_lost: set[FullKey]) -> None:
-        lost = also_lost | {it.owner for it in self._state.gaps if self._replica.newest(it.owner) is None}
+        lost = also_lost | {gap.owner for gap in self._state.gaps if self._replica.newest(gap.owner) is None}
         lost_keys = self._replica.lost_keys
         self.stored.is_outdated |= lost - lost_keys.acknowledged != lost_keys.keys
         if self.stored.is_outdated and (lost or not self._root.disk.state.unwritable_reason):

@@ -153,7 +153,7 @@ class Mirror:
     # Downloads
 
     def apply(self, turn: Turn, rows: list[Row]) -> None:
-        for row in sorted(rows, key=lambda it: bool(it.hidden_keyspace)):
+        for row in sorted(rows, key=lambda row: bool(row.hidden_keyspace)):
             if self.ranges.may_read(row.owner) and not self.state.is_moving:
                 self._apply(turn, row)
 
@@ -235,14 +235,14 @@ class Mirror:
 
     def _has_additions(self, header: Entry) -> bool:
         rows = self.outbox.hidden_rows_of(header)
-        return any(it.value is not None and self.outbox.is_waiting(it) for it in rows)
+        return any(row.value is not None and self.outbox.is_waiting(row) for row in rows)
 
     def _drop_absent(self, turn: Turn, row: Row, local: Entry) -> None:
         outbox = self.outbox
         hidden = [] if row.hidden_keyspace else outbox.hidden_rows_of(local)
         if any(
-            outbox.is_waiting(it) or (it.value is not None and not self._is_outdated(row.owner, it))
-            for it in hidden
+            outbox.is_waiting(entry) or (entry.value is not None and not self._is_outdated(row.owner, entry))
+            for entry in hidden
         ):
             self.differs = True
         else:
@@ -279,8 +279,8 @@ class Mirror:
         state.was_writable = sorted({*state.was_writable, *old.writable} - {*self.ranges.writable})
         is_wider = not all(is_within(span, old.writable) for span in self.ranges.writable)
         state.is_regranted |= is_wider and self.refused.may_have_records
-        state.names |= {it.keyspace: it.name for it in opened.ranges}
-        granted = sorted({(it.keyspace, it.prefix) for it in opened.ranges})
+        state.names |= {key_range.keyspace: key_range.name for key_range in opened.ranges}
+        granted = sorted({(key_range.keyspace, key_range.prefix) for key_range in opened.ranges})
         state.filled = [span for span in granted if is_within(span, state.filled)]
         is_narrower = not all(is_within(span, self.ranges.spans) for span in old.spans)
         state.is_erasing |= is_narrower or bool(state.was_writable)
@@ -289,7 +289,9 @@ class Mirror:
     def define_keyspaces(self, turn: Turn) -> None:
         """Define the granted keyspaces locally, so that each name has the same id as on the member."""
         replica, keyspaces = self._replica, self._root.keyspaces
-        granted = {define(it.name, it.policy): it.is_created for it in self.ranges.all}
+        granted = {
+            define(key_range.name, key_range.policy): key_range.is_created for key_range in self.ranges.all
+        }
         for keyspace, is_created in granted.items():
             for other in keyspaces.by_name(keyspace.name):
                 if other != keyspace:
@@ -348,7 +350,7 @@ class Mirror:
         turn.log("leaf.write_refused", keyspace=self.state.names[owner[0]], why=why)
         rows = self.outbox.rows_of(owner)
         self._set_aside(turn, owner, rows, why)
-        unsent = [it for it in rows if self.outbox.is_waiting(it)]
+        unsent = [row for row in rows if self.outbox.is_waiting(row)]
         is_rest_valid = bool(unsent) and all(map(self.refused.sent_amounts.is_new_increment, unsent))
         is_rest_valid &= self.ranges.may_write(owner) and all(map(self.outbox.is_seen, rows[:1]))
         self._drop(turn, owner[0], [*(unsent if is_rest_valid else rows), *waiting])
@@ -368,9 +370,9 @@ class Mirror:
         """Save a key's rows that the member has not received as a refused write, since they may be the only copy."""
         outbox = self.outbox
         unsent = [
-            it
-            for it in rows
-            if outbox.is_waiting(it) or (not outbox.is_seen(it) and self.may_supply(owner, it))
+            row
+            for row in rows
+            if outbox.is_waiting(row) or (not outbox.is_seen(row) and self.may_supply(owner, row))
         ]
         if unsent:
             self.state.refusal, self.stored.is_outdated = why, True

@@ -72,12 +72,14 @@ class Outbox:
         That may be less than an earlier report said. Writer ids that this disk does not know are ignored.
         """
         own = {
-            it: numbers for it, numbers in progress.items() if (self._me, it) in self._replica.versions.vector
+            lineage: numbers
+            for lineage, numbers in progress.items()
+            if (self._me, lineage) in self._replica.versions.vector
         }
-        reached = max(((it, seq) for it, (seq, _) in own.items()), default=(0, 0))
+        reached = max(((lineage, seq) for lineage, (seq, _) in own.items()), default=(0, 0))
         self._skipped = max(reached, self._skipped) if reached >= self.reached else reached
         self.reached = reached
-        self.drained = max(((it, seq) for it, (_, seq) in own.items() if seq), default=(0, 0))
+        self.drained = max(((lineage, seq) for lineage, (_, seq) in own.items() if seq), default=(0, 0))
 
     def passed_by_a_copy(self, progress: Progress, after: Dot) -> list[Entry]:
         """Return the rows after position `after` that may never have been uploaded, although they count as confirmed.
@@ -87,10 +89,10 @@ class Outbox:
         them.
         """
         versions = self._replica.versions
-        if all(seq <= versions.staged_head((self._me, it)) for it, (seq, _) in progress.items()):
+        if all(seq <= versions.staged_head((self._me, lineage)) for lineage, (seq, _) in progress.items()):
             return []
         passed = takewhile(self.is_seen, self._written_after(*after))
-        return [it for it in passed if self._needs_upload(it) and self._replica.is_newest(it)]
+        return [entry for entry in passed if self._needs_upload(entry) and self._replica.is_newest(entry)]
 
     def is_seen(self, entry: Entry) -> bool:
         """Return whether the member has had an entry, so that the member's state of that key is the newer one."""
@@ -126,7 +128,7 @@ class Outbox:
 
     def hidden_rows_of(self, entry: Entry) -> list[Entry]:
         stored = hidden_rows(self._store, entry, corrupt=[])
-        staging, full_keys = self._replica.staging, dict.fromkeys((it.keyspace, it.key) for it in stored)
+        staging, full_keys = self._replica.staging, dict.fromkeys((row.keyspace, row.key) for row in stored)
         for keyspace in HIDDEN_KEYSPACES:
             prefix = hidden_prefix(keyspace, entry)
             is_collection = keyspace == MEMBERS_KEYSPACE
@@ -176,7 +178,7 @@ class Outbox:
 
     def count(self, limit: int) -> int:
         staged = self._replica.staging
-        stored = (it for it in self._written_after(*self._skipped) if not staged.holds(it))
+        stored = (entry for entry in self._written_after(*self._skipped) if not staged.holds(entry))
         return sum(1 for _ in islice(filter(self.is_waiting, chain(staged.entries(), stored)), limit))
 
     def next_push(self, ranges: Ranges) -> tuple[Push | None, dict[FullKey, Entry], bool]:
@@ -204,7 +206,10 @@ class Outbox:
             if not ranges.may_write(owner):
                 refused[owner] = entry
             else:
-                rows = [self._as_row(owner, it) for it in self._with_companions(owner, entry, included)]
+                rows = [
+                    self._as_row(owner, companion)
+                    for companion in self._with_companions(owner, entry, included)
+                ]
                 is_joined = bool(uploads) and timestamp_ms(entry.hlc) == commit_ms
                 uploads.append(Upload(*last, rows, is_joined))
                 commit_ms = timestamp_ms(entry.hlc)
@@ -239,22 +244,26 @@ class Outbox:
             neighbors = self._store.scan_present(keyspace, prefix, None, 0, [])
             user_keyspace = int.from_bytes(prefix[:8])
             recent = self._store.by_origin(entry.origin, entry.seq, corrupt=[])
-            spans = (it for it in ranges.spans if it[0] == user_keyspace)
+            spans = (span for span in ranges.spans if span[0] == user_keyspace)
             granted = chain.from_iterable(self._store.scan(*span, None, []) for span in spans)
             keys = (
-                it for it in chain(islice(recent, SCANNED_ROWS_MAX), granted) if it.keyspace == user_keyspace
+                row
+                for row in chain(islice(recent, SCANNED_ROWS_MAX), granted)
+                if row.keyspace == user_keyspace
             )
-            matches = (it for it in keys if hidden_prefix(keyspace, it) == prefix)
+            matches = (row for row in keys if hidden_prefix(keyspace, row) == prefix)
             owners[group] = next(filter(None, map(owner_of, chain(neighbors, matches))), None)
         return owners[group]
 
     def _unsent(self) -> Iterator[Entry]:
         parking = self.parking_origin
-        return takewhile(lambda it: it.origin != parking, self._written_after(*self._skipped))
+        return takewhile(lambda entry: entry.origin != parking, self._written_after(*self._skipped))
 
     def _written_after(self, first: int, seq: int) -> Iterator[Entry]:
         lineages = [
-            it for node, it in self._replica.versions.staged_coverage if node == self._me and it >= first
+            lineage
+            for node, lineage in self._replica.versions.staged_coverage
+            if node == self._me and lineage >= first
         ]
         for lineage in sorted(lineages):
             yield from self._store.by_origin((self._me, lineage), seq if lineage == first else 0, corrupt=[])
@@ -273,13 +282,17 @@ class Outbox:
             return [entry]
         hidden = hidden_rows(self._store, anchor, (SIBLINGS_KEYSPACE, COUNTERS_KEYSPACE), corrupt=[])
         waiting = (
-            it for it in chain([anchor], hidden) if self.is_waiting(it) and self._replica.is_durable(it)
+            row for row in chain([anchor], hidden) if self.is_waiting(row) and self._replica.is_durable(row)
         )
         if entry.keyspace == COUNTERS_KEYSPACE and anchor.node != self._me and not self.is_seen(anchor):
             waiting = (
-                it for it in chain([anchor], waiting)
+                row for row in chain([anchor], waiting)
             )  # the member that created the counter may be lost
-        others = (it for it in waiting if it != entry and (it.keyspace, it.key) not in included)
+        others = (
+            other_entry
+            for other_entry in waiting
+            if other_entry != entry and (other_entry.keyspace, other_entry.key) not in included
+        )
         return sorted([entry, *islice(others, KEY_ROWS_MAX - 1)], key=self._position)
 
     def _position(self, entry: Entry) -> Dot:

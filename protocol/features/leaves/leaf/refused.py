@@ -106,7 +106,7 @@ class RefusedWrites:
         earlier = self._load(self._shown_key(owner), self._root.time.time_ms(turn.now))
         if earlier is not None and earlier.enrollment != enrollment:
             earlier = None
-        kept = {it.full_key: it for it in earlier.rows} if earlier else {}
+        kept = {row.full_key: row for row in earlier.rows} if earlier else {}
         added = sum(map(self.sent_amounts.unsent_amount, unsent))
         for entry in unsent:
             row = replace(
@@ -116,7 +116,7 @@ class RefusedWrites:
             kept[row.full_key] = row
         increments = added + (earlier.increments if earlier else 0)
         views = views_of(self._root, turn, rows, unsent)
-        if rows[0].is_counter and all(_only_increments(it.entry) for it in kept.values()):
+        if rows[0].is_counter and all(_only_increments(row.entry) for row in kept.values()):
             views = views if rows[0].value is None else [view_of_increments(increments, views[0])]
         refusal = Refusal(owner, enrollment, [*kept.values()], b"", {}, 0, increments, is_doubtful)
         self._save(turn, refusal, views, earlier)
@@ -162,7 +162,7 @@ class RefusedWrites:
         }
         pairs = [(row, self._replica.newest(row.full_key)) for row in refusal.rows]
         if refusal.is_doubtful and any(
-            it and it.value != row.value and not row.hidden_keyspace for row, it in pairs
+            entry and entry.value != row.value and not row.hidden_keyspace for row, entry in pairs
         ):
             return  # only the operator can tell which value is the later one
         for row, current in pairs:

@@ -73,10 +73,12 @@ def fingerprint(root: StoreComponents, rows: list[Entry], time_ms: int) -> bytes
             rendered = root.renderer.render_staged(rows[0], time_ms)
             rows = [rendered, *rows[1:]] if rendered else []
     if rows and rows[0].is_versioned:
-        values = [it.entry.value or b"" for it in KeyVersions(_rows_in(SIBLINGS_KEYSPACE, rows)).distinct]
+        values = [
+            version.entry.value or b"" for version in KeyVersions(_rows_in(SIBLINGS_KEYSPACE, rows)).distinct
+        ]
     elif rows and is_header(rows[0]):
-        live = [it for it in _rows_in(MEMBERS_KEYSPACE, rows) if it.is_live_at(time_ms)]
-        values = [encode((it.suffix, it.value)) for it in _views_of_members(live)]
+        live = [entry for entry in _rows_in(MEMBERS_KEYSPACE, rows) if entry.is_live_at(time_ms)]
+        values = [encode((view.suffix, view.value)) for view in _views_of_members(live)]
     elif rows and (value := _value_of(rows, time_ms)) is not None:
         values = [encode((_without_write_times(value), rows[0].has_expiry))]
     return blake2b(encode(sorted(values)), digest_size=16).digest()
@@ -87,7 +89,11 @@ def _without_write_times(value: bytes) -> object:
     if packed.packed_kind(value) is not None:
         with suppress(packed.MalformedValue):
             fields = sorted(packed.decode(value).items())
-            elements = [(name, it.value, bool(it.expires_ms)) for name, it in fields if it.value is not None]
+            elements = [
+                (name, field.value, bool(field.expires_ms))
+                for name, field in fields
+                if field.value is not None
+            ]
             return value[: packed.MAGIC_BYTES], elements
     return value
 
@@ -105,12 +111,16 @@ def _views_of_siblings(rows: list[Entry], unsent: list[Entry]) -> list[View]:
     Each version needs a value in `REFUSED_KEYSPACE`, so that any blob that it refers to is kept.
     """
     keys = {row.key[-len(version.name) :]: row.key for row in unsent for version in KeyVersions([row]).all}
-    live = [it for it in reversed(KeyVersions(_rows_in(SIBLINGS_KEYSPACE, rows)).live) if it.name in keys]
+    live = [
+        version
+        for version in reversed(KeyVersions(_rows_in(SIBLINGS_KEYSPACE, rows)).live)
+        if version.name in keys
+    ]
     return [
-        View(it.entry.value or b"", 0, b"/%d" % number, keys[it.name])
+        View(version.entry.value or b"", 0, b"/%d" % number, keys[version.name])
         if number
-        else View(it.entry.value or b"")
-        for number, it in enumerate(live)
+        else View(version.entry.value or b"")
+        for number, version in enumerate(live)
     ]
 
 

@@ -63,7 +63,9 @@ class Resupply:
     @property
     def lost_origin(self) -> Origin | None:
         """A writer whose last writes the members may have lost, and whose rows this leaf has yet to examine."""
-        return next((it for it, last in self._lost_until().items() if self._examined(it) < last), None)
+        return next(
+            (origin for origin, last in self._lost_until().items() if self._examined(origin) < last), None
+        )
 
     @property
     def is_review_due(self) -> bool:
@@ -101,7 +103,11 @@ class Resupply:
                 doubtful[owner].append(row)
                 if is_old and any(is_bridge_write(owner[1], value) for value in values_of(row)):
                     of_bridges.add(owner)
-        owners = [it for it in doubtful if it not in of_bridges and not self._outbox.has_waiting_rows(it)]
+        owners = [
+            full_key
+            for full_key in doubtful
+            if full_key not in of_bridges and not self._outbox.has_waiting_rows(full_key)
+        ]
         for owner in owners:
             self._mirror.doubt(turn, owner, doubtful[owner])
         self.restart()

@@ -62,7 +62,7 @@ class SentAmounts:
 
     def _delivered(self, key: bytes) -> list[tuple[Dot, int]]:
         totals = _decode(self._store.record(SENT_RECORD, key))
-        return [it for it in totals if it[0] <= self._outbox.reached][-1:]
+        return [total for total in totals if total[0] <= self._outbox.reached][-1:]
 
     def _forget_some(self, turn: Turn, lineage: int) -> None:
         records = self._store.records_after(SENT_RECORD, self._checked_until, FORGOTTEN_PER_PUSH)

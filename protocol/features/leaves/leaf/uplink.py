@@ -87,8 +87,13 @@ class Uplink(Component):
         Unlike `status`, this reads nothing from the store.
         """
         return tuple(
-            LeafRange(it.name, it.prefix, it.level, self._is_usable(it.name, (it.keyspace, it.prefix)))
-            for it in self._state.ranges
+            LeafRange(
+                key_range.name,
+                key_range.prefix,
+                key_range.level,
+                self._is_usable(key_range.name, (key_range.keyspace, key_range.prefix)),
+            )
+            for key_range in self._state.ranges
         )
 
     def status(self) -> UplinkStatus:
@@ -140,7 +145,7 @@ class Uplink(Component):
         """Return whether a keyspace may be in a state that no member has had, so that absence proves nothing."""
         state = self._state
         is_unfilled = any(
-            it[0] == keyspace and not is_within(it, state.filled) for it in self.mirror.ranges.spans
+            span[0] == keyspace and not is_within(span, state.filled) for span in self.mirror.ranges.spans
         )
         is_changing = (state.is_erasing or state.is_regranted) and keyspace in state.names
         return is_unfilled or is_changing or keyspace in state.half_synced
@@ -266,8 +271,13 @@ class Uplink(Component):
 
     def _origins(self) -> HeldOrigins:
         versions, me = self._replica.versions, self._replica.origin[0]
-        origins = sorted((it for it in versions.staged_coverage if it[0] != me), key=lambda it: it[1])
-        return [(*it, versions.staged_head(it), versions.max_seq_of(it)) for it in origins[-ORIGINS_MAX:]]
+        origins = sorted(
+            (origin for origin in versions.staged_coverage if origin[0] != me), key=lambda origin: origin[1]
+        )
+        return [
+            (*origin, versions.staged_head(origin), versions.max_seq_of(origin))
+            for origin in origins[-ORIGINS_MAX:]
+        ]
 
     def _proceed(self, turn: Turn) -> None:
         """On a leaf: handle the member's updates, and start any upload or comparison of keys that is due."""
@@ -448,7 +458,7 @@ class Uplink(Component):
         local, until = self._comparison.local_page(span, round_.after, page)
         if round_.is_whole:
             self._comparison.drop_absent(turn, span[0], local, page)
-        elif until != page.until or digest_of((it for _, it in local), time_ms) != page.digest:
+        elif until != page.until or digest_of((entry for _, entry in local), time_ms) != page.digest:
             round_.is_whole = not round_.is_spoiled
             if round_.is_whole:
                 self._pull(turn, connection, round_)

@@ -90,7 +90,9 @@ class WaitingKeys:
 
         Those are the other rows of the postponed row's commit, and later deletes of `files` or `sql sync`.
         """
-        self._returned = {key: it for key, it in self._returned.items() if it[1] > self._outbox.reached}
+        self._returned = {
+            key: returned for key, returned in self._returned.items() if returned[1] > self._outbox.reached
+        }
         held = list(filter(self._must_wait, uploads)) if self._parked or self._returned else []
         self._park(turn, held)
         return bool(held)
@@ -132,9 +134,11 @@ class WaitingKeys:
         keyspace, time_ms = rows[0].keyspace, _time_ms(rows)
         if self._commits[time_ms]:
             return True
-        overtaken = (it for it, dot in self._returned.values() if dot > position and it.time_ms < time_ms)
+        overtaken = (
+            parked for parked, dot in self._returned.values() if dot > position and parked.time_ms < time_ms
+        )
         return _is_delete(rows) and (
-            bool(self._keyspaces[keyspace]) or any(it.keyspace == keyspace for it in overtaken)
+            bool(self._keyspaces[keyspace]) or any(parked.keyspace == keyspace for parked in overtaken)
         )
 
     def _on_returned(self, entry: Entry, dot: Dot) -> None:
@@ -170,7 +174,7 @@ class WaitingKeys:
 
 
 def _as_parked(rows: list[Row]) -> Parked:
-    is_from_bridge = any(is_bridge_write(rows[0].key, it) for it in _values(rows))
+    is_from_bridge = any(is_bridge_write(rows[0].key, value) for value in _values(rows))
     return Parked(_time_ms(rows), rows[0].keyspace if is_from_bridge and not _is_delete(rows) else 0)
 
 
@@ -181,10 +185,10 @@ def _time_ms(rows: list[Row]) -> int:
 def _values(rows: list[Row]) -> list[bytes]:
     """Return the live values in one key's uploaded rows: one for each concurrent version, or none for a delete."""
     entries: list[Entry] = [row.entry for row in rows]
-    versions = KeyVersions(it for it, row in zip(entries, rows, strict=True) if row.hidden_keyspace)
+    versions = KeyVersions(entry for entry, row in zip(entries, rows, strict=True) if row.hidden_keyspace)
     if versions.all:
-        entries = [it.entry for it in versions.live]
-    return [it.value for it in entries if it.value is not None]
+        entries = [version.entry for version in versions.live]
+    return [entry.value for entry in entries if entry.value is not None]
 
 
 def _is_delete(rows: list[Row]) -> bool:

@@ -88,7 +88,7 @@ class StoreDamage:
 
     def marked(self, page: Page, pull: Pull) -> Page:
         """Return a page of rows for a leaf, with notes on the corrupt and lost rows that it omits."""
-        damaged = [self._describe(pull.keyspace, it.position) for it in page.damaged]
+        damaged = [self._describe(pull.keyspace, row.position) for row in page.damaged]
         lost = self._lost.between(pull.keyspace, pull.prefix, pull.after[0], page.until and page.until[0])
         damaged += [
             DamagedRow((key, 0, b"")) for key in sorted(lost) if not is_local_key((pull.keyspace, key))
@@ -97,7 +97,7 @@ class StoreDamage:
         if not (self.is_doubtful or self._lost_ms):
             return page
         horizons = map(self._root.replica.horizons.by_keyspace.get, (pull.keyspace, *HIDDEN_KEYSPACES))
-        purged_ms = max([0, *(it.dead_since_ms for it in horizons if it)])
+        purged_ms = max([0, *(horizon.dead_since_ms for horizon in horizons if horizon)])
         return replace(page, is_doubtful=self.is_doubtful, purged_ms=purged_ms, lost_ms=self._lost_ms)
 
     def _describe(self, keyspace: int, position: Position) -> DamagedRow:

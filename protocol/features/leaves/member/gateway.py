@@ -141,7 +141,9 @@ class Gateway(Component):
             self._restart_rounds()
         if (half_synced := self._half_synced_keyspaces()) != self._half_synced:
             self._half_synced = half_synced
-            self._to_update |= dict.fromkeys(it for it in self.sessions.values() if it.half_synced)
+            self._to_update |= dict.fromkeys(
+                session for session in self.sessions.values() if session.half_synced
+            )
         if not self._unwritten:  # the updates must not leave a deadline that has passed
             self._write_presences_s = max(self._write_presences_s, turn.now.mono_s + PRESENCE_DELAY_S)
         sessions, self._to_update = self._to_update, {}
@@ -205,7 +207,9 @@ class Gateway(Component):
         keyspace that becomes incomplete causes no update by itself, and is reported with the next one. A keyspace
         that becomes complete again is reported at once.
         """
-        half_synced = sorted(self._half_synced_keyspaces().intersection(it for it, _ in session.ranges.spans))
+        half_synced = sorted(
+            self._half_synced_keyspaces().intersection(keyspace for keyspace, _ in session.ranges.spans)
+        )
         is_due = session.has_rows or session.has_response or session.standing is not None
         if is_due or set(session.half_synced).difference(half_synced):
             session.half_synced = half_synced
@@ -243,7 +247,11 @@ class Gateway(Component):
         )
 
     def _half_synced_keyspaces(self) -> set[int]:
-        return {it for mark in self._root.sync_receiver.half_syncs.marks.values() for it in mark.keyspaces}
+        return {
+            keyspace
+            for mark in self._root.sync_receiver.half_syncs.marks.values()
+            for keyspace in mark.keyspaces
+        }
 
     def _note(self, session: Session) -> None:
         if session.presence is not None and self._by_client[session.client][-1] is session:
@@ -274,13 +282,13 @@ class Gateway(Component):
         A link is invalid if another start of its leaf has connected since, or if its grants or their keyspaces have
         changed.
         """
-        entries = [it for it in self._replica.committed_entries if it.keyspace == SYSTEM_KEYSPACE]
+        entries = [entry for entry in self._replica.committed_entries if entry.keyspace == SYSTEM_KEYSPACE]
         for entry in entries:
             if (presence := decode_presence(entry)) is not None:
                 self._close_superseded(turn, client_of(entry), presence)
-        has_definitions = any(not it.key.startswith(INTERNAL_KEY_PREFIX) for it in entries)
-        if has_definitions or any(is_access_key(it.key) for it in entries):
-            for session in [it for it in self.sessions.values() if it.presence is not None]:
+        has_definitions = any(not entry.key.startswith(INTERNAL_KEY_PREFIX) for entry in entries)
+        if has_definitions or any(is_access_key(entry.key) for entry in entries):
+            for session in [session for session in self.sessions.values() if session.presence is not None]:
                 try:
                     self._check_grants(session, has_new_definitions=has_definitions)
                 except LinkFault as fault:
@@ -382,10 +390,12 @@ class Gateway(Component):
         session.user, session.ranges, session.progress = user, Ranges(ranges), progress
         session.presence = self._presences.begin(client, user.name, request.run, session.silence_ms, turn.now)
         keyspaces, purged = (
-            {*HIDDEN_KEYSPACES, *(it.keyspace for it in ranges)},
+            {*HIDDEN_KEYSPACES, *(key_range.keyspace for key_range in ranges)},
             self._replica.horizons.by_keyspace,
         )
-        horizons = {it: purged[it].timestamp for it in sorted(keyspaces) if it in purged}
+        horizons = {
+            keyspace: purged[keyspace].timestamp for keyspace in sorted(keyspaces) if keyspace in purged
+        }
         session.opened = Opened(user.name, ranges, session.unreplicated, progress, horizons)
         self._subscriptions.add(session)
         others = list(self._by_client[client])
@@ -419,9 +429,9 @@ class Gateway(Component):
             cost = self._compare_origins(session, pull.origins)
         versions, heads = self._replica.versions, session.leaf_heads
         ahead = {
-            it: head
-            for it in versions.staged_coverage
-            if versions.max_seq_of(it) > (head := heads.get(it, 0))
+            origin: head
+            for origin in versions.staged_coverage
+            if versions.max_seq_of(origin) > (head := heads.get(origin, 0))
         }
         pages, time_ms = self._subscriptions.by_span[span].pages, self._root.time.time_ms(turn.now)
         page, rows_read = pages.page(pull, heads, ahead, time_ms)

@@ -100,8 +100,8 @@ class Intake:
         if self._would_take_name(keyspace.id, ranges):
             return Verdict.WAITS, f"the keyspace {keyspace.name!r} must first be created on a member"
         entries = [row.entry for row in rows]
-        versions = siblings.KeyVersions(it for it in entries if it.keyspace == SIBLINGS_KEYSPACE).all
-        for value in [it.entry.value or b"" for it in versions] or [b""]:
+        versions = siblings.KeyVersions(entry for entry in entries if entry.keyspace == SIBLINGS_KEYSPACE).all
+        for value in [version.entry.value or b"" for version in versions] or [b""]:
             if reason := bridge_objection(owner[1], value, lambda key: ranges.may_write((owner[0], key))):
                 return Verdict.REFUSED, reason
         latest = max(map(latest_timestamp, entries))
@@ -114,7 +114,7 @@ class Intake:
             return self._check_counter(owner, entries)
         stored = StoredVersions(self._root, self._authors, owner)
         self.read_cost += stored.cost
-        return stored.objection([it for it in entries if it.keyspace == SIBLINGS_KEYSPACE])
+        return stored.objection([entry for entry in entries if entry.keyspace == SIBLINGS_KEYSPACE])
 
     def store(self, turn: Turn, rows: list[Row], ranges: Ranges) -> list[Row]:
         """Merge the uploaded rows of one key, and return those that this member's state has overruled."""
@@ -155,14 +155,18 @@ class Intake:
         one value into rows, and search the rows of a replaced counter for increments that still count. If the type of
         the key changes, its rows are forwarded to the leaves again.
         """
-        own = [it for it in uploaded if it.keyspace == owner[0]]
+        own = [entry for entry in uploaded if entry.keyspace == owner[0]]
         entries = [*filter(None, [self._replica.newest(owner)]), *own]
         cost = PACKED_MEMBER_COST * sum(map(_packed_member_count, entries))
         if not (AdoptedKey(owner, None, uploaded).may_hide_rows or any(map(has_hidden_rows, entries))):
             return cost
-        prefixes = {counters.counter_prefix(it) for it in entries}
-        if len(prefixes) > 1 or not all(it.is_counter and not it.is_deleted_counter for it in entries):
-            cost += sum(self._count_rows(COUNTERS_KEYSPACE, it, 2 * COUNTER_ROWS_MAX) for it in prefixes)
+        prefixes = {counters.counter_prefix(entry) for entry in entries}
+        if len(prefixes) > 1 or not all(
+            entry.is_counter and not entry.is_deleted_counter for entry in entries
+        ):
+            cost += sum(
+                self._count_rows(COUNTERS_KEYSPACE, prefix, 2 * COUNTER_ROWS_MAX) for prefix in prefixes
+            )
         if any(map(has_hidden_rows, own)) and not all(map(is_header, entries)):
             cost += self._count_rows(MEMBERS_KEYSPACE, prefix_of(owner), KEY_ROWS_MAX)
         return cost
@@ -172,7 +176,7 @@ class Intake:
 
         Each read of a counter adds up all its rows. The rows of known writers can still be changed and reset.
         """
-        keys = {counters.increment_key(it.key) for it in entries if it.keyspace == COUNTERS_KEYSPACE}
+        keys = {counters.increment_key(entry.key) for entry in entries if entry.keyspace == COUNTERS_KEYSPACE}
         added = [key for key in keys if self._replica.newest((COUNTERS_KEYSPACE, key)) is None]
         count = 0
         for prefix in sorted({key[: counters.COUNTER_PREFIX_BYTES] for key in added}):
@@ -184,7 +188,9 @@ class Intake:
 
     def _count_rows(self, keyspace: int, prefix: bytes, limit: int) -> int:
         following = self._root.store.full_keys_after((keyspace, prefix))
-        keys = takewhile(lambda it: it[0] == keyspace and it[1].startswith(prefix), following)
+        keys = takewhile(
+            lambda full_key: full_key[0] == keyspace and full_key[1].startswith(prefix), following
+        )
         return sum(1 for _ in islice(keys, limit))
 
     def _add_missing_counter(self, turn: Turn, rows: list[Row]) -> None:
@@ -196,14 +202,18 @@ class Intake:
         """
         replica, owner = self._replica, rows[0].owner
         keys = sorted(
-            {counters.increment_key(it.hidden_key) for it in rows if it.hidden_keyspace == COUNTERS_KEYSPACE}
+            {
+                counters.increment_key(row.hidden_key)
+                for row in rows
+                if row.hidden_keyspace == COUNTERS_KEYSPACE
+            }
         )
         if not keys or replica.newest_or_error(owner) is not None:
             return
         pairs = ((COUNTERS_KEYSPACE, key + suffix) for key in keys for suffix in (b"", counters.RESET_SUFFIX))
         shares = counters.shares_in(filter(None, map(replica.newest, pairs)))
         hidden = [share.row for share in shares if share.has_increments]
-        if not all(it.entry.is_live_at(replica.digests.swept_ms) for it in rows if not it.hidden_keyspace):
+        if not all(row.entry.is_live_at(replica.digests.swept_ms) for row in rows if not row.hidden_keyspace):
             for row in hidden:
                 self._root.counter_reset.delete_row(turn, row)
         elif hidden and (counter := counters.counter_of(hidden[0])):
@@ -217,7 +227,7 @@ class Intake:
         """
         prefix = siblings.version_prefix(owner)
         versions = siblings.KeyVersions(newest_rows(self._replica, self._root.store, prefix, corrupt=[]))
-        live = {prefix + it.name for it in versions.live}
+        live = {prefix + version.name for version in versions.live}
         for row in removals:
             if row.hidden_key not in live:
                 self._merge(turn, row)

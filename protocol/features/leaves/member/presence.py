@@ -79,7 +79,7 @@ class Presences(Component):
         own = self._root.replica.newest((SYSTEM_KEYSPACE, PRESENCE_PREFIX + client + self._me))
         last, _ = _latest([*self._rows(client), *filter(None, [own])]) or (Presence(user, [], 0, b""), None)
         cloned_ms = self._root.time.time_ms(now) if run in last.runs[:-1] else last.cloned_ms
-        runs = [*(it for it in last.runs if it != run), run][-RUNS_KEPT:]
+        runs = [*(other_run for other_run in last.runs if other_run != run), run][-RUNS_KEPT:]
         opened = self._root.clock.tick_above(last.opened, now)
         return Presence(user, runs, cloned_ms, last.summary, opened, silence_ms=silence_ms)
 
@@ -130,7 +130,7 @@ class Presences(Component):
             for client, rows in groupby(self._rows(b""), client_of)
             if users.owner_of(client) and (link := _latest(rows))
         ]
-        return sorted(leaves, key=lambda it: (it.user, it.client))
+        return sorted(leaves, key=lambda leaf: (leaf.user, leaf.client))
 
     def _rows(self, client: bytes) -> Iterable[Entry]:
         return self._root.store.scan(SYSTEM_KEYSPACE, PRESENCE_PREFIX + client, None, corrupt=[])
@@ -230,7 +230,7 @@ class LeafRecordsTask:
 
 def _latest(rows: Iterable[Entry]) -> tuple[Presence, NodeId] | None:
     """Return the latest of the connections that these records of one leaf describe, and its member."""
-    links = [(it, NodeId(row.key[-32:])) for row in rows if (it := decode_presence(row))]
+    links = [(presence, NodeId(row.key[-32:])) for row in rows if (presence := decode_presence(row))]
     return max(links, key=lambda link: link[0].opened, default=None)
 
 

@@ -74,10 +74,12 @@ class Receipts:
         Each of the current `members` first merges those records into its own. They are deleted once all have done so,
         so that no member depends on the order in which it receives another's writes.
         """
-        stored = {NodeId(it.key[-32:]): it for it in self._stored(client) if it.value}
+        stored = {NodeId(entry.key[-32:]): entry for entry in self._stored(client) if entry.value}
         former = [entry for member, entry in stored.items() if member not in members]
-        timestamps = {it.hlc for it in former}
-        lacking = {it for it in members if not timestamps.issubset(_decode(stored.get(it)).adopted)}
+        timestamps = {entry.hlc for entry in former}
+        lacking = {
+            member for member in members if not timestamps.issubset(_decode(stored.get(member)).adopted)
+        }
         if not lacking:
             for entry in filter(self._replica.is_newest, former):
                 self._replica.put(turn, (SYSTEM_KEYSPACE, entry.key), None, 0)
@@ -93,14 +95,16 @@ class Receipts:
         """
         versions, full_key = self._replica.versions, self._own_key(client)
         old = _decode(self._replica.newest(full_key))
-        if _missing(old, lambda it: max(versions.staged_head(it), versions.checkpoints.head_of(it))):
+        if _missing(
+            old, lambda origin: max(versions.staged_head(origin), versions.checkpoints.head_of(origin))
+        ):
             old = Receipt({}, [])
         receipt = Receipt(merged(old.progress, progress), as_heads(versions.staged_heads()), old.adopted)
         self._replica.put(turn, full_key, encode(receipt), 0)
 
     def last_uploads_ms(self) -> dict[bytes, int]:
         """Return the time of each leaf's latest upload, by its id."""
-        uploads = sorted((_uploaded_ms(it), it.key) for it in self._stored(b"") if it.value)
+        uploads = sorted((_uploaded_ms(entry), entry.key) for entry in self._stored(b"") if entry.value)
         return {key[len(RECEIPT_PREFIX) : -32]: time_ms for time_ms, key in uploads}
 
     def has_ended(self, origin: Origin) -> bool:
@@ -124,12 +128,15 @@ class Receipts:
             return None
         progress: Progress = {}
         vector: dict[Origin, int] = {}
-        for entry in sorted(self._stored(client), key=lambda it: it.hlc):
+        for entry in sorted(self._stored(client), key=lambda entry: entry.hlc):
             receipt = _decode(entry)
             missing = _missing(receipt, self._replica.versions.checkpoints.head_of)
             if not missing:
                 progress = merged(progress, receipt.progress)
-                vector |= {it: max(head, vector.get(it, 0)) for it, head in as_vector(receipt.vector).items()}
+                vector |= {
+                    origin: max(head, vector.get(origin, 0))
+                    for origin, head in as_vector(receipt.vector).items()
+                }
             elif not all(map(self.has_ended, missing)):
                 return None
         return Receipt(progress, as_heads(vector))

@@ -142,7 +142,11 @@ class Session:
         for row in (*rows, *(self.page.rows if self.page else ())):
             if row.seq:
                 self.sent_heads.setdefault((NodeId(row.node), row.lineage), 0)
-        heads = {it: head for it, sent in self.sent_heads.items() if (head := vector.get(it, 0)) != sent}
+        heads = {
+            origin: head
+            for origin, sent in self.sent_heads.items()
+            if (head := vector.get(origin, 0)) != sent
+        }
         self.sent_heads |= heads
         update = Update(
             rows,

@@ -124,7 +124,9 @@ class Space:
         if not (price.total and self._root.disk.state.total_bytes):
             return
         account = old = self._account(bill.user, now)
-        if (it := old.waiting) and (self._is_ample(now, bill, it) or self._is_within_share(old, bill, it)):
+        if (waiting := old.waiting) and (
+            self._is_ample(now, bill, waiting) or self._is_within_share(old, bill, waiting)
+        ):
             account = replace(account, waiting=None)
         if not self._is_ample(now, bill, price):
             account = replace(account, spent=account.spent + price.total)
@@ -161,7 +163,9 @@ class Space:
         Rows that only remove what the member holds are free.
         """
         new = [
-            it for it in rows if (old := self._replica.newest(it.full_key)) is None or old.value != it.value
+            row
+            for row in rows
+            if (old := self._replica.newest(row.full_key)) is None or old.value != row.value
         ]
         price = self._versions_price(list(filter(_is_version, new)))
         for row in filterfalse(_is_version, new):
@@ -201,12 +205,16 @@ class Space:
         prefix, size = siblings.version_prefix(rows[0].owner), sum(row.size for row in rows)
         stored = newest_rows(self._replica, self._root.store, prefix, corrupt=[])
         before, uploaded = siblings.KeyVersions(stored), siblings.KeyVersions(row.entry for row in rows)
-        ended = [it for it in before.live if it.counter <= uploaded.superseded.get(it.name, 0)]
+        ended = [
+            version for version in before.live if version.counter <= uploaded.superseded.get(version.name, 0)
+        ]
         old_bytes, new_bytes = (
-            sum(len(it.entry.value or b"") for it in its) for its in (ended, uploaded.all)
+            sum(len(version.entry.value or b"") for version in its) for its in (ended, uploaded.all)
         )
         size_max = (
-            sum(Row.of(rows[0].owner, it).size for it in stored) + CONTEXT_SLACK_BYTES + len(rows[0].key)
+            sum(Row.of(rows[0].owner, entry).size for entry in stored)
+            + CONTEXT_SLACK_BYTES
+            + len(rows[0].key)
         )
         if ended and 2 * new_bytes <= old_bytes and size <= size_max and not blobs_named(rows):
             return Price()

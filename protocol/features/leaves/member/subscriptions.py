@@ -119,7 +119,7 @@ class Subscriptions(MergeObserver):
                 earlier = list(islice(hidden_rows(self._store, entries[owner]), KEY_ROWS_MAX))
                 if len(earlier) == KEY_ROWS_MAX:
                     return None
-                rows = {(it.keyspace, it.key): Row.of(owner, it) for it in earlier} | rows
+                rows = {(entry.keyspace, entry.key): Row.of(owner, entry) for entry in earlier} | rows
         except CorruptRow:
             return [] if owner in self._store.corrupt_keys else None  # a round reports the key as damaged
         return list(rows.values())

@@ -90,7 +90,7 @@ class Uploads:
     def on_commit_failed(self) -> list[Session]:
         """Forget the batches of uploads that the failed commit has lost, and return their sessions."""
         staged, self._staged = self._staged, deque()
-        return [it.session for it in staged]
+        return [push.session for push in staged]
 
     def _take(self, turn: Turn, session: Session, push: Push) -> None:
         """Store a batch of uploads, up to the first one that is refused or whose commit must be postponed.

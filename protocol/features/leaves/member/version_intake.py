@@ -80,8 +80,8 @@ class StoredVersions:
         versions, named = KeyVersions(uploaded).all, list[Dot]()
         for version in versions:
             named += (version.name, version.counter), *version.seen.items(), *filter(None, [version.original])
-        known = {*stored.superseded, *(it.name for it in stored.all)} - gone
-        added = ({name for name, _ in named} - gone).union(it.name for it in versions)
+        known = {*stored.superseded, *(version.name for version in stored.all)} - gone
+        added = ({name for name, _ in named} - gone).union(version.name for version in versions)
         if len(known | added) > max(VERSION_NAMES_MAX, len(known)):
             return Verdict.REFUSED, "the key has too many versions"
         return self._check_context(named)
@@ -108,9 +108,9 @@ class StoredVersions:
         """
         superseded, is_retracted = self._versions.superseded, self._replica.retractions.is_retracted
         ages = sorted(
-            (it.timestamp, it.name)
-            for it in self._versions.all
-            if it.counter == superseded.get(it.name) and self._is_of_leaf(it.name)
+            (version.timestamp, version.name)
+            for version in self._versions.all
+            if version.counter == superseded.get(version.name) and self._is_of_leaf(version.name)
         )
         return [name for _, name in ages[:-SUPERSEDED_ROWS_KEPT] if not is_retracted(self._rows[name])]
 
@@ -120,7 +120,7 @@ class StoredVersions:
         The list is empty unless there are more than `ABSENT_NAMES_MAX`. A leaf that was disconnected brings such
         references back after their tombstones were purged.
         """
-        absent = [it for it in self._versions.superseded if it not in self._rows and self._is_of_leaf(it)]
+        absent = [key for key in self._versions.superseded if key not in self._rows and self._is_of_leaf(key)]
         return absent if len(absent) > ABSENT_NAMES_MAX else []
 
     def _is_of_leaf(self, name: bytes) -> bool:

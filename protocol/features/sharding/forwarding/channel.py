@@ -213,7 +213,7 @@ class Channels(Generic[R]):
     def end_unlinked(self, turn: Turn, due_s: float) -> None:
         """End the channels whose wait for a new link is over by the time `due_s`."""
         if due_s >= self.deadline_s:
-            for node in [it for it, until_s in self._unlinked_until_s.items() if due_s >= until_s]:
+            for node in [node for node, until_s in self._unlinked_until_s.items() if due_s >= until_s]:
                 self._end(turn, node)
             self.deadline_s = min(self._unlinked_until_s.values(), default=inf)
 

@@ -155,8 +155,10 @@ class ShardRequestRouter(Component):
         """Whether all forwarded writes are answered, and the connected replicas have this node's writes to shards."""
         stores = (replica.components for replica in self._local.replicas.values())
         return not self._server.running_writes and not any(
-            it.sync_receiver.peer_heads.links_lacking(it.replica.origin, it.replica.versions.own_head)
-            for it in stores
+            shard.sync_receiver.peer_heads.links_lacking(
+                shard.replica.origin, shard.replica.versions.own_head
+            )
+            for shard in stores
         )
 
     def input_handlers(self) -> Mapping[type, InputHandler]:
@@ -357,7 +359,7 @@ class ShardRequestRouter(Component):
         if not lane.in_flight or self._is_live(lane.target.node, now_s):
             lane.heard_s = now_s
         elif now_s >= lane.heard_s + FORWARD_WAIT_S or not any(
-            it.request.is_write for it, _ in lane.in_flight.values()
+            request.request.is_write for request, _ in lane.in_flight.values()
         ):
             self._abandon(turn, lane)
 

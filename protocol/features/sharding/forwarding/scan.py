@@ -35,7 +35,7 @@ def merge_pages(
     """
     cursor = min((cursor for _, cursor in pages if cursor is not None), default=None)
     items = sorted(
-        (it for page, _ in pages for it in page if cursor is None or key_of(it) <= cursor), key=key_of
+        (item for page, _ in pages for item in page if cursor is None or key_of(item) <= cursor), key=key_of
     )
     size = 0
     for index, item in enumerate(items):

@@ -96,9 +96,11 @@ class RequestServer:
             self._respond(channel, ForwardedResponse(number, Disposition.SERVED, heads, body))
 
     def _on_channel_end(self, turn: Turn, channel: Channel) -> None:
-        for generation in [it for it in self._held if it[0] is channel]:
+        for generation in [ticket for ticket in self._held if ticket[0] is channel]:
             self._reject(generation, Disposition.NOT_HERE)
-        self._running = {ticket: it for ticket, it in self._running.items() if it[0][0] is not channel}
+        self._running = {
+            ticket: running for ticket, running in self._running.items() if running[0][0] is not channel
+        }
 
     def advance(self, turn: Turn) -> None:
         """Start or reject the requests that need not wait any longer, and send the responses of this turn."""

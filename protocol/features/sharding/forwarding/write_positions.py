@@ -32,7 +32,9 @@ class WritePositions:
 
     def keep_keyspaces(self, keyspaces: Container[int]) -> None:
         """Forget the writes to all other keyspaces, which have been dropped."""
-        self._by_shard = {shard: it for shard, it in self._by_shard.items() if shard[0] in keyspaces}
+        self._by_shard = {
+            shard: positions for shard, positions in self._by_shard.items() if shard[0] in keyspaces
+        }
 
     def rounds(self) -> list[dict[ShardId, WritePosition]]:
         """Return all positions, in groups that have at most one for each shard. The latest ones come first."""

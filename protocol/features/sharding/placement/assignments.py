@@ -50,11 +50,13 @@ class Assignments:
         cluster, assigned = self._root.cluster, self.assigned_members(definition)
         nodes = [
             self.map.me,
-            *(it for it in cluster.data_peers() if it in assigned or not cluster.has_left(it)),
+            *(node for node in cluster.data_peers() if node in assigned or not cluster.has_left(node)),
         ]
         replaced, placement = self.replacements(definition), placement_of(definition)
         return [
-            it for it in nodes if it not in replaced and self.map.is_eligible(it, definition.id, placement)
+            node
+            for node in nodes
+            if node not in replaced and self.map.is_eligible(node, definition.id, placement)
         ]
 
     def replacements(self, definition: KeyspaceDefinition) -> dict[NodeId, NodeId]:
@@ -63,10 +65,10 @@ class Assignments:
         A name counts only if one such member is assigned replicas, and one other member, with none, is present.
         """
         cluster, assigned = self._root.cluster, self.assigned_members(definition)
-        if not (gone := [it for it in assigned if cluster.is_gone(it)]):
+        if not (gone := [node for node in assigned if cluster.is_gone(node)]):
             return {}
         present: defaultdict[str, list[NodeId]] = defaultdict(list)
-        for node in (self.map.me, *(it.node for it in cluster.expected_peers())):
+        for node in (self.map.me, *(member.node for member in cluster.expected_peers())):
             present[cluster.name_of(node)].append(node)
         counts = Counter(map(cluster.name_of, gone))
         return {
@@ -109,7 +111,9 @@ class Assignments:
     def _held_by(self, node: NodeId, definition: KeyspaceDefinition) -> frozenset[int]:
         indexes = range(placement_of(definition).shards)
         return frozenset(
-            it for it in indexes if self.map.holders((definition.id, it)).get(node, 0) >= Holding.READY
+            index
+            for index in indexes
+            if self.map.holders((definition.id, index)).get(node, 0) >= Holding.READY
         )
 
     def store(self, turn: Turn, definition: KeyspaceDefinition, table: list[Row]) -> None:

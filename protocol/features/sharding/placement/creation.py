@@ -83,7 +83,9 @@ class ShardedCreation(Component):
                 self._root.key_writer.tick(turn)
 
     def on_commit_failed(self, turn: Turn, error: RequestError) -> None:
-        for pending in [it for it in self._pending if not self._root.replica.is_durable(it.entry)]:
+        for pending in [
+            creation for creation in self._pending if not self._root.replica.is_durable(creation.entry)
+        ]:
             self._pending.remove(pending)
             turn.emit(Reply(pending.ref, error))
 
@@ -100,7 +102,9 @@ class ShardedCreation(Component):
 
     def _no_capacity_error(self) -> RequestError:
         keyspaces = self._root.keyspaces
-        dropped = [it for it in keyspaces.placed.values() if it.id not in keyspaces.sharded]
+        dropped = [
+            definition for definition in keyspaces.placed.values() if definition.id not in keyspaces.sharded
+        ]
         return RequestError(
             "overloaded",
             f"the keyspace does not fit: a member holds at most {LOCAL_REPLICAS_MAX} shard replicas, "

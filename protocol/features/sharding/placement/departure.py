@@ -85,7 +85,7 @@ class Departure(Component):
         is_forced = any(request.force for request in self._requests)
         if not is_forced and (error := self._refusal()):  # for example, another member is leaving too
             self._stay(turn, error)
-        elif all(self._is_passed_on(it, is_forced=is_forced) for it in self._placed.values()):
+        elif all(self._is_passed_on(definition, is_forced=is_forced) for definition in self._placed.values()):
             self._cleanup_until_s = min(self._cleanup_until_s, now_s + CLEANUP_WAIT_S)
             if (is_clean := self._is_cleaned_up()) or now_s >= self._cleanup_until_s:
                 if not is_clean:
@@ -108,7 +108,7 @@ class Departure(Component):
 
     def _obstacle(self, shard: ShardId, definition: KeyspaceDefinition) -> str:
         assigned, name_of = self._map.assigned(shard), self._root.cluster.name_of
-        if away := [name_of(it) for it in assigned if it not in self._map.reachable]:
+        if away := [name_of(node) for node in assigned if node not in self._map.reachable]:
             return f"{away[0]}, which is unreachable from here: start it, repair the link, or forget it if it is lost"
         if self._map.me in assigned:
             problem = self._root.disk.state.unwritable_reason
@@ -119,10 +119,12 @@ class Departure(Component):
             return f"room on the disk of {name_of(full[0])}: free some, or add a member"
         if len(assigned) < placement_of(definition).replicas:
             return "more eligible members"
-        if copying := [it for it in assigned if it not in self._map.servers(shard)]:
+        if copying := [node for node in assigned if node not in self._map.servers(shard)]:
             return f"{name_of(copying[0])} to receive a copy"
         replica = self._local.replicas.get(shard)
-        if cut_off := [it for it in assigned if replica is not None and it not in replica.peers.connected]:
+        if cut_off := [
+            node for node in assigned if replica is not None and node not in replica.peers.connected
+        ]:
             return f"a connection to the replica on {name_of(cut_off[0])}"
         return f"{', '.join(map(name_of, assigned))} to confirm the last writes"
 
@@ -135,8 +137,10 @@ class Departure(Component):
             turn.log("shard.leaving", replicas=str(len(self._local.replicas)))
         self._supervisor.is_leaving = True
         self._requests.append(request)
-        stores = {shard: it.components.replica for shard, it in self._local.replicas.items()}
-        self._written = {shard: (it.origin, it.versions.own_head) for shard, it in stores.items()}
+        stores = {shard: replica.components.replica for shard, replica in self._local.replicas.items()}
+        self._written = {
+            shard: (replica.origin, replica.versions.own_head) for shard, replica in stores.items()
+        }
 
     def _on_cancel(self, turn: Turn, request: CancelHandoff) -> None:
         turn.emit(Reply(request.ref, Done() if self._requests else NOT_LEAVING))
@@ -201,7 +205,11 @@ class Departure(Component):
 
     def _own_shards(self, definition: KeyspaceDefinition) -> list[ShardId]:
         shards = ((definition.id, index) for index in range(placement_of(definition).shards))
-        return [it for it in shards if it in self._local.replicas or self._map.me in self._map.assigned(it)]
+        return [
+            shard
+            for shard in shards
+            if shard in self._local.replicas or self._map.me in self._map.assigned(shard)
+        ]
 
     def _may_abandon(self, definition: KeyspaceDefinition) -> bool:
         """Return whether no further handoff can finish, and all reachable successors have the intact rows."""

@@ -35,7 +35,7 @@ class InitialReplicas(Component):
 
     def missing(self) -> list[ShardId]:
         placed = self._root.keyspaces.placed.values() if self._is_new else ()
-        return [shard for it in placed for shard in self._due(it) if not self._holds(shard)]
+        return [shard for definition in placed for shard in self._due(definition) if not self._holds(shard)]
 
     def tick(self, turn: Turn) -> None:
         if not self._is_new or self._root.first_sync.is_pending:
@@ -53,14 +53,14 @@ class InitialReplicas(Component):
         assigned = self._assignments.assigned_members(definition)
         # A predecessor may not have been declared dead yet.
         namesakes = [
-            it for it in assigned - shard_map.reachable if cluster.name_of(it) == self._root.config.name
+            node for node in assigned - shard_map.reachable if cluster.name_of(node) == self._root.config.name
         ]
         mine = {shard_map.me, *(namesakes if len(namesakes) == 1 and shard_map.me not in assigned else ())}
         for index, row in enumerate(self._assignments.table(definition)):
             shard = (definition.id, index)
             has_source = bool(shard_map.servers(shard))
             is_short = (
-                has_source and sum(shard_map.record_of(it) is not None for it in row) < placement.replicas
+                has_source and sum(shard_map.record_of(node) is not None for node in row) < placement.replicas
             )
             if is_short or (
                 mine.intersection(row) and (has_source or definition.id in self._root.keyspaces.sharded)

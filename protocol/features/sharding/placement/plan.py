@@ -60,8 +60,10 @@ class Plan:
     ) -> None:
         self.table: list[Row] = [[] for _ in previous]
         self._previous, self._candidates, self._replicas = previous, candidates, replicas
-        self._zone_of = {node: it.zone if replicas > 1 else "" for node, it in candidates.items()}
-        self._targets = sorted(node for node, it in candidates.items() if not it.is_away)
+        self._zone_of = {
+            node: candidate.zone if replicas > 1 else "" for node, candidate in candidates.items()
+        }
+        self._targets = sorted(node for node, candidate in candidates.items() if not candidate.is_away)
         self._shards_of: dict[NodeId, set[int]] = {node: set() for node in candidates}
         self._shared: Counter[tuple[NodeId, NodeId]] = Counter()
         """The number of shards that each pair of members has in common."""
@@ -74,9 +76,13 @@ class Plan:
             yield len(row) ** 2
         yield from self._replace_full_members()
         yield from self._add_missing()
-        if any(it.is_away and self._shards_of[node] for node, it in self._candidates.items()):
+        if any(candidate.is_away and self._shards_of[node] for node, candidate in self._candidates.items()):
             return
-        self._targets = [it for it in self._targets if self._shards_of[it] or not self._candidates[it].is_new]
+        self._targets = [
+            target
+            for target in self._targets
+            if self._shards_of[target] or not self._candidates[target].is_new
+        ]
         before = None
         while before != self.table:  # a move can free the capacity or the zone that another move needs
             before = list(self.table)
@@ -87,10 +93,10 @@ class Plan:
 
     def _replace_full_members(self) -> Steps:
         for shard, row in enumerate(self.table):
-            for full in [it for it in row if self._lacks_room(it, shard)]:
+            for full in [node for node in row if self._lacks_room(node, shard)]:
                 yield len(self._targets)
                 before = self.table[shard]
-                self._assign(shard, [it for it in before if it != full])
+                self._assign(shard, [node for node in before if node != full])
                 target = self._addition_with_room(shard)
                 self._assign(shard, before if target is None else _replaced(before, full, target))
 
@@ -107,7 +113,7 @@ class Plan:
         for shard in range(len(self.table)):
             for source in sorted(self.table[shard], key=self._load, reverse=True):
                 row = self.table[shard]
-                spread, others = self._spread(row), self._zones([it for it in row if it != source])
+                spread, others = self._spread(row), self._zones([node for node in row if node != source])
                 if spread < widest and _gain(self._zone_of[source], others) < NEW_ZONE_GAIN:
                     target = self._addition_with_room(shard)
                     if target is not None and self._spread(_replaced(row, source, target)) > spread:
@@ -177,7 +183,9 @@ class Plan:
             )
 
         return min(
-            (it for it in self._targets if it not in row and self._has_capacity(it)), key=rank, default=None
+            (target for target in self._targets if target not in row and self._has_capacity(target)),
+            key=rank,
+            default=None,
         )
 
     def _assign(self, shard: int, row: Row) -> None:

@@ -108,7 +108,7 @@ class Planner(Component):
 
     def _is_planner(self, present: frozenset[NodeId]) -> bool:
         """A member with a full disk may be unable to plan, so the first one that can store rows plans as well."""
-        can_store = [it for it in present if not self._map.cannot_store(it)]
+        can_store = [node for node in present if not self._map.cannot_store(node)]
         return self._map.me in (min(present), min(can_store, default=None))
 
     def _must_unassign_self(self, definition: KeyspaceDefinition) -> bool:
@@ -154,13 +154,16 @@ class Planner(Component):
     def _rebalance(self, request: Rebalance, now_s: float) -> Job:
         definition = request.definition
         candidates = {
-            node: replace(it, is_new=False) for node, it in self._candidates(definition, now_s).items()
+            node: replace(candidate, is_new=False)
+            for node, candidate in self._candidates(definition, now_s).items()
         }
         if all(candidate.is_away for candidate in candidates.values()):
             return lambda turn: turn.reply_after_commit(request.ref, no_eligible_member_error(definition))
         table = self._assignments.table_to_plan(definition)
         lost = [
-            it for it in range(len(table)) if request.force and not self._map.servers((definition.id, it))
+            shard
+            for shard in range(len(table))
+            if request.force and not self._map.servers((definition.id, shard))
         ]
         for index in lost:
             table[index] = [node for node in table[index] if node in self._map.reachable]

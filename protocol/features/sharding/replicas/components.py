@@ -56,7 +56,9 @@ class ShardComponents(StoreComponents):
             self.on_new_retractions(turn)
 
     def _encode_retractions(self) -> bytes:
-        by_lineage = sorted(self.replica.retractions.newest(), key=lambda it: (it[1], it[0]))
+        by_lineage = sorted(
+            self.replica.retractions.newest(), key=lambda retraction: (retraction[1], retraction[0])
+        )
         return msgspec.msgpack.encode(by_lineage[-SHARD_RETRACTIONS_MAX:])
 
     def _coordinate(self, turn: Turn, write: Write, keyspace: KeyspaceDefinition) -> None:

@@ -98,7 +98,7 @@ class LocalReplicas(Component):
             by_replica.pop(replica, None)
         own = self.turn_of(turn, replica)
         own.rows.clear()
-        own.after_commit[:] = [it for it in own.after_commit if isinstance(it, Reply)]
+        own.after_commit[:] = [effect for effect in own.after_commit if isinstance(effect, Reply)]
         replica.close(own)
 
     def input_handlers(self) -> Mapping[type, InputHandler]:
@@ -152,7 +152,7 @@ class LocalReplicas(Component):
         while (shard := self._pulls.pop_waiting(now_s)) is not None:
             if (waiting := self.replicas.get(shard)) is not None:
                 waiting.tick(self.turn_of(turn, waiting))
-        for replica in [it for it, due_s in self._deadlines_s.items() if due_s <= now_s]:
+        for replica in [replica for replica, due_s in self._deadlines_s.items() if due_s <= now_s]:
             del self._deadlines_s[replica]
             replica.tick(self.background_turn_of(turn, replica))
         self._deadline_s = min(self._deadlines_s.values(), default=inf)

@@ -73,7 +73,7 @@ class OldCopies:
     def update(self) -> None:
         """Withhold and release the replicas according to the shard map."""
         replicas, awaits_directory = self._local.replicas, self.awaits_directory()
-        self.given_away = {shard for shard, it in replicas.items() if self._is_given_away(it)}
+        self.given_away = {shard for shard, replica in replicas.items() if self._is_given_away(replica)}
         for shard, replica in replicas.items():
             is_withheld = shard in self.given_away or (replica.is_copy and awaits_directory)
             self._local.has_changed |= is_withheld != replica.is_withheld

@@ -466,7 +466,7 @@ class ShardReplica:
             self.state is not ReplicaState.READY
             or self.completeness is not Completeness.CURRENT
             or not self._expected_peers() <= connected.keys()
-            or any(not status.rows or it.status.rows != status.rows for it in connected.values())
+            or any(not status.rows or peer.status.rows != status.rows for peer in connected.values())
             or bool(components.divergence.divergent_peers)
             or components.repair.awaits_majority(status.time_ms)
         )

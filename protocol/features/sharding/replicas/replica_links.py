@@ -25,5 +25,9 @@ class ReplicaLinks(Component):
         if is_full_mesh or self._inputs == (inputs := (shard_map.version, len(self._replicas))):
             return
         self._inputs = inputs
-        peers = {node for it in self._replicas for node in (*shard_map.holders(it), *shard_map.assigned(it))}
+        peers = {
+            node
+            for shard in self._replicas
+            for node in (*shard_map.holders(shard), *shard_map.assigned(shard))
+        }
         self._overlay.pin((shard_map.reachable & peers) - {shard_map.me}, turn.now.mono_s)

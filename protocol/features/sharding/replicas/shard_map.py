@@ -49,9 +49,11 @@ class ShardMap:
     def refresh(self, now_s: float) -> None:
         """Take changes of the directory and of the members into account."""
         membership = self._membership
-        members = {node: it for node, it in membership.table.members.items() if membership.is_member(node)}
+        members = {
+            node: member for node, member in membership.table.members.items() if membership.is_member(node)
+        }
         peers = [node for node in members if membership.is_reachable(node, now_s)]
-        records = [(node, it.run, it.record) for node, it in members.items()]
+        records = [(node, member.run, member.record) for node, member in members.items()]
         inputs = (self.directory.version, peers, records, membership.record)
         if inputs != self._inputs:
             self._inputs, self.reachable = inputs, frozenset([self.me, *peers])
@@ -86,9 +88,9 @@ class ShardMap:
         """Return the members that are assigned a shard, but have no room to receive it."""
         holders = self.holders(shard)
         return [
-            it
-            for it in self.assigned(shard)
-            if holders.get(it, 0) < Holding.READY and self.lacks_room(it, shard[0])
+            node
+            for node in self.assigned(shard)
+            if holders.get(node, 0) < Holding.READY and self.lacks_room(node, shard[0])
         ]
 
     def assigned(self, shard: ShardId) -> list[NodeId]:
@@ -136,7 +138,7 @@ class ShardMap:
 
     def has_current_server(self, shard: ShardId) -> bool:
         """Return whether the primary of a shard is a current replica on another member."""
-        return any(it != self.me and self.is_current(shard, it) for it in self.servers(shard)[:1])
+        return any(node != self.me and self.is_current(shard, node) for node in self.servers(shard)[:1])
 
     def is_current(self, shard: ShardId, node: NodeId) -> bool:
         """Return whether a member has published that its replica of a shard is current, and can store rows."""
@@ -145,8 +147,10 @@ class ShardMap:
     def locate(self, shard: ShardId, placement: Placement) -> ShardLocation:
         """Return the state of a shard, according to what its replicas have published."""
         assigned, ready, holders = self.assigned(shard), self.servers(shard), self.holders(shard)
-        filling = sorted(it for it in holders if holders[it] == Holding.FILLING and it in self.reachable)
-        behind = [it for it in assigned if it in ready and not self.is_current(shard, it)]
+        filling = sorted(
+            holder for holder in holders if holders[holder] == Holding.FILLING and holder in self.reachable
+        )
+        behind = [node for node in assigned if node in ready and not self.is_current(shard, node)]
         disconnected = self.disconnected(shard)
         state: Literal["ok", "moving", "degraded", "unavailable"] = (
             "ok" if {*ready} == {*assigned} else "moving"
@@ -161,8 +165,8 @@ class ShardMap:
         holdings = self.directory.holdings.get(shard[0], {})
         return sorted(
             node
-            for node, it in holdings.items()
-            if it.state_of(shard[1]) >= Holding.READY and self.record_of(node) is None
+            for node, held in holdings.items()
+            if held.state_of(shard[1]) >= Holding.READY and self.record_of(node) is None
         )
 
     def disconnected(self, shard: ShardId) -> list[NodeId]:

@@ -112,7 +112,9 @@ class ShardSupervisor(Component):
         replicas = self._local.replicas
         for replica in replicas.values():
             replica.components.scrubber.on_damage()
-        self._scrub_queue = deque(shard for shard, it in replicas.items() if it.components.store.corrupt_keys)
+        self._scrub_queue = deque(
+            shard for shard, replica in replicas.items() if replica.components.store.corrupt_keys
+        )
         self._check_at_s = 0.0
 
     def tick(self, turn: Turn) -> None:
@@ -156,13 +158,17 @@ class ShardSupervisor(Component):
 
     def _is_at_rest(self) -> bool:
         """Return whether exactly the assigned replicas exist, are published as current, and need no scrub."""
-        shards = ((it.id, index) for it in self._placed.values() for index in range(placement_of(it).shards))
+        shards = (
+            (definition.id, index)
+            for definition in self._placed.values()
+            for index in range(placement_of(definition).shards)
+        )
         assigned = {shard for shard in shards if self._map.me in self._map.assigned(shard)}
         return (
             not (self._dropped or self._table_commit.is_pending or self.is_leaving)
             and assigned == self._rows.keys() == self._local.replicas.keys()
             and all(self._map.is_current(shard, self._map.me) for shard in assigned)
-            and all(it.components.scrubber.is_at_rest for it in self._local.replicas.values())
+            and all(replica.components.scrubber.is_at_rest for replica in self._local.replicas.values())
         )
 
     def _check(self, turn: Turn) -> None:
@@ -229,11 +235,15 @@ class ShardSupervisor(Component):
                 self._root.replica.progress.report()
 
     def _purgers_of(self, keyspace: int) -> list[TombstonePurger]:
-        return [it.components.purger for shard, it in self._local.replicas.items() if shard[0] == keyspace]
+        return [
+            replica.components.purger
+            for shard, replica in self._local.replicas.items()
+            if shard[0] == keyspace
+        ]
 
     def _change_table(self, turn: Turn) -> None:
         rows_before = len(turn.rows)
-        for replica in [it for it in self._local.replicas.values() if self._may_drop(it)]:
+        for replica in [replica for replica in self._local.replicas.values() if self._may_drop(replica)]:
             self._drop(turn, replica)
         for shard in sorted(self._rows.keys() - self._local.replicas.keys()):
             if shard[0] in self._map.directory.purged:
@@ -267,7 +277,7 @@ class ShardSupervisor(Component):
     def _start_filling(self, turn: Turn) -> None:
         """Start one assigned replica, unless another one is receiving its copy or the root store is."""
         if self._root.first_sync.is_pending or any(
-            self._is_copying(it, turn.now.mono_s) for it in self._local.replicas.values()
+            self._is_copying(replica, turn.now.mono_s) for replica in self._local.replicas.values()
         ):
             return
         for definition in self._placed.values():
@@ -409,10 +419,12 @@ class ShardSupervisor(Component):
 
     def _unreached(self, definition: KeyspaceDefinition, now_s: float) -> tuple[NodeId, ...]:
         """Return the members without a working link that hold one of this node's shards of a keyspace."""
-        replicas = (it for it in self._local.replicas.values() if it.shard[0] == definition.id)
-        peers = {node for it in replicas for node in self._map.holders(it.shard)} - {self._map.me}
+        replicas = (replica for replica in self._local.replicas.values() if replica.shard[0] == definition.id)
+        peers = {node for replica in replicas for node in self._map.holders(replica.shard)} - {self._map.me}
         is_linked = self._host.membership.has_live_link
-        return tuple(sorted(it for it in peers if not (it in self._map.reachable and is_linked(it, now_s))))
+        return tuple(
+            sorted(peer for peer in peers if not (peer in self._map.reachable and is_linked(peer, now_s)))
+        )
 
     def _holding(self, shard: ShardId) -> Holding:
         if (replica := self._local.replicas.get(shard)) is None:

@@ -91,7 +91,7 @@ class ShardWatcher:
                 return None if watcher.has_backlog else []
             if (
                 not is_fetch
-                and sum(change_bytes(it.key, it.value) for _, it in batch.changes) > poll.bytes_max
+                and sum(change_bytes(entry.key, entry.value) for _, entry in batch.changes) > poll.bytes_max
             ):
                 self._is_deferred = True
                 return []
@@ -231,7 +231,7 @@ class WatchServer:
         self._forget(pending)
         self._parked[handle] = (source, self._now_s + WATCH_POLL_S)
         pending.respond(
-            PollResult(source.state, source.position, handle, [self._describe(*it) for it in changes])
+            PollResult(source.state, source.position, handle, [self._describe(*change) for change in changes])
         )
 
     def _abort(self, pending: PendingPoll, result: PollResult | RequestError) -> None:

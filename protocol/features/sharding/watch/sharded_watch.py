@@ -123,7 +123,9 @@ class ShardedWatch:
 
     def close(self) -> None:
         """Stop polling. `take_polls` then returns the polls that release the replicas' watchers."""
-        self._outbox = [it for it in self._outbox if it[1].mode == "close"]
+        self._outbox = [
+            addressed_poll for addressed_poll in self._outbox if addressed_poll[1].mode == "close"
+        ]
         while self._handles:
             self._release(*self._handles.popitem())
         self._reset()
@@ -137,7 +139,7 @@ class ShardedWatch:
         changes: list[KeyChange] = []
         moved, size, backlogged = {}, 0, set(self._backlogged)
         for shard, result in self._undelivered.items():
-            size += sum(change_bytes(it.key, it.value) for it in result.changes)
+            size += sum(change_bytes(change.key, change.value) for change in result.changes)
             if changes and size > SCAN_BYTES_MAX:
                 break
             changes += result.changes
@@ -151,8 +153,8 @@ class ShardedWatch:
     def midway_positions(self, update: WatchUpdate) -> Positions:
         """Return the positions for a client that has processed only some changes of the next update."""
         return {
-            shard: it.requiring(update.moved[shard]) if shard in update.moved else it
-            for shard, it in self.positions.items()
+            shard: position.requiring(update.moved[shard]) if shard in update.moved else position
+            for shard, position in self.positions.items()
         }
 
     def advance(self, update: WatchUpdate) -> None:

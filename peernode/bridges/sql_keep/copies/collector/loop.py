@@ -237,8 +237,10 @@ class Collector:
             if len(json.dumps(found)) <= limits.TROUBLED_BYTES_MAX:
                 return found
         hint = "see sql status"
-        sizes = accumulate(len(json.dumps({it: hint})) for it in names)
-        return {it: hint for it, size in zip(names, sizes, strict=True) if size <= limits.TROUBLED_BYTES_MAX}
+        sizes = accumulate(len(json.dumps({name: hint})) for name in names)
+        return {
+            name: hint for name, size in zip(names, sizes, strict=True) if size <= limits.TROUBLED_BYTES_MAX
+        }
 
     def _answer(self, request: Event) -> Report:
         """Return the reply to `sql status`: the status report and, on request, one page of the list of copies.

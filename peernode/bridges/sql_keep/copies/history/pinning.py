@@ -95,7 +95,7 @@ class StatePinner:
 
     def has_recent_loss(self, log: SegmentLog) -> bool:
         """Return whether the history has lost its day-old state for lack of space, within `LOSS_REPORTED_S`."""
-        recorded = (start_s(it.name) for it in log.directory.glob("*.loss"))
+        recorded = (start_s(marker.name) for marker in log.directory.glob("*.loss"))
         return self._is_enabled and max([self._lost_s, *recorded]) > log.now_s() - LOSS_REPORTED_S
 
     def _pin_if_needed(self, log: SegmentLog, surviving: list[str], pinned: list[Path], old_ms: int) -> None:
@@ -135,7 +135,7 @@ class StatePinner:
         )
         pages = (page for _, page in zip(progress, reader.pages(state, directory), strict=False))
         while batch := dict(sorted(islice(pages, SEGMENT_BYTES // mark.page_bytes))):
-            checksums = [page_checksum(*it) for it in batch.items()]
+            checksums = [page_checksum(*numbered_page) for numbered_page in batch.items()]
             for checksum in checksums:
                 total ^= checksum
             yield ReplacedPages(list(batch), checksums, zlib.compress(b"".join(batch.values()), 1))

@@ -97,7 +97,7 @@ class HistoryReader:
 
     def states(self) -> Iterator[State]:
         """Yield each state in the history once, from the newest to the oldest."""
-        marks = ((pinned_mark(it), it) for it in list_pinned(self._directory, (PINNED, SOUND)))
+        marks = ((pinned_mark(pinned), pinned) for pinned in list_pinned(self._directory, (PINNED, SOUND)))
         pinned = {(mark.at_ms, mark.total): (mark, path) for mark, path in marks if mark}
         later: Mark | None = None
         for state in self.logged_states():
@@ -145,7 +145,7 @@ class HistoryReader:
             rival = best.get(state.is_recoverable)
             if state.mark.at_ms < before_ms and (rival is None or state.mark.at_ms > rival.mark.at_ms):
                 best[state.is_recoverable] = state
-        last = max(best.values(), key=lambda it: (it.mark.at_ms, it.position), default=None)
+        last = max(best.values(), key=lambda state: (state.mark.at_ms, state.position), default=None)
         return best.get(True), None if last is best.get(True) else last
 
     def last_arrived(self, before_ms: int) -> tuple[State | None, State | None]:
@@ -174,11 +174,15 @@ class HistoryReader:
             return
         found, chained = PageSet(), PageSet()
         for record in self._saved_after(state):
-            wanted = {it for it in record.numbers if it <= state.mark.pages and it not in found}
+            wanted = {
+                number for number in record.numbers if number <= state.mark.pages and number not in found
+            }
             if record.bases:
                 chained.update(wanted)
             elif wanted:
-                yield from (it for it in record.unpacked() if it[0] in wanted)
+                yield from (
+                    numbered_page for numbered_page in record.unpacked() if numbered_page[0] in wanted
+                )
             found.update(wanted)
         if chained:
             yield from self._undo_differences(state, chained, directory)
@@ -199,7 +203,7 @@ class HistoryReader:
                 return self._read(number) if number <= len(self._checksums) else b""
 
             for record in self._saved_after(state, is_newest_first=True):
-                saved = record.unpacked() if any(it in numbers for it in record.numbers) else ()
+                saved = record.unpacked() if any(number in numbers for number in record.numbers) else ()
                 for at, (number, page) in enumerate(saved):
                     if number not in numbers or len(page) != size:
                         continue
@@ -209,11 +213,11 @@ class HistoryReader:
                         page = difference(page, base)
                     write_all(spool.fileno(), page, number * size)
                     spooled.update([number])
-            yield from ((it, read(it)) for it in numbers)
+            yield from ((number, read(number)) for number in numbers)
 
     def _saved_after(self, state: State, *, is_newest_first: bool = False) -> Iterator[ReplacedPages]:
         step = -1 if is_newest_first else 1
-        for name in [it for it in self._segments if it >= state.position[0]][::step]:
+        for name in [segment for segment in self._segments if segment >= state.position[0]][::step]:
             for offset, record in read_segment(self._directory, name)[::step]:
                 if isinstance(record, ReplacedPages) and (name, offset) > state.position:
                     yield record
@@ -247,7 +251,7 @@ def pinned_mark(directory: Path) -> Mark | None:
     records = (
         record for name in list(list_segments(directory))[:1] for _, record in read_segment(directory, name)
     )
-    return next((it for it in records if isinstance(it, Mark)), None)
+    return next((replaced for replaced in records if isinstance(replaced, Mark)), None)
 
 
 def is_gap(mark: Mark, following: Mark | FileHead) -> bool:

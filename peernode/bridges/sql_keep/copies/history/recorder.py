@@ -141,7 +141,7 @@ class HistoryRecorder:
         if mark is None or page_store.has_sender or head.end <= mark.end or not is_gap(mark, head):
             return
         chunks = pairwise(page_store.read_log(mark.end, head.end))
-        if sum(1 for _ in takewhile(lambda it: is_same_commit(*it), chunks)) == head.end - 1 - mark.end:
+        if sum(1 for _ in takewhile(lambda pair: is_same_commit(*pair), chunks)) == head.end - 1 - mark.end:
             self._mark = mark._replace(fence=head.fence, end=head.end - 1)
 
     def save_replaced(self, changed: PageMap, read: PageReader, count: int) -> None:
@@ -151,7 +151,7 @@ class HistoryRecorder:
         pages.
         """
         old_count = len(self._file.checksums)
-        numbers = PageSet(it for it in changed if it <= old_count)
+        numbers = PageSet(number for number in changed if number <= old_count)
         numbers.update(range(count + 1, old_count + 1))
         self.pages_since_image += len(numbers)
         if self.pages_since_image >= CHANGES_PER_IMAGE * old_count and self._is_small:
@@ -160,8 +160,8 @@ class HistoryRecorder:
         is_small = len(numbers) * self._file.page_bytes <= RECORD_BYTES
         whole = self._pages_to_save_whole(numbers) if is_small else PageSet()
         # The header on page 1 differs between replicas, so that page cannot be the base of a difference.
-        whole.update(it for it in numbers if not 1 < it <= count)
-        paired = PageSet(it for it in numbers if it not in whole)
+        whole.update(number for number in numbers if not 1 < number <= count)
+        paired = PageSet(number for number in numbers if number not in whole)
         self._save(numbers, chain(self._records(whole), self._differences(paired, changed, read)), whole)
         self._last_replaced, self._replaced_s = numbers if is_small else PageSet(), time.monotonic()
 
@@ -171,11 +171,13 @@ class HistoryRecorder:
             return PageSet(numbers)
         now_s = time.monotonic()
         repeated = (
-            it
-            for it in numbers
-            if it in self._last_replaced and now_s < self._replaced_s + QUICK_SUCCESSION_S
+            number
+            for number in numbers
+            if number in self._last_replaced and now_s < self._replaced_s + QUICK_SUCCESSION_S
         )
-        return PageSet(it for it in repeated if now_s >= self._edition_end_s or it not in self._synced)
+        return PageSet(
+            number for number in repeated if now_s >= self._edition_end_s or number not in self._synced
+        )
 
     def save_image(self) -> None:
         """Save every page, so that the states up to now no longer depend on the file."""
@@ -287,7 +289,7 @@ class HistoryRecorder:
                 for name in reversed(self._opened.sizes)
                 for _, record in reversed(read_segment(self._directory, name))
             )
-            self._mark = next((it for it in newest_first if isinstance(it, Mark)), None)
+            self._mark = next((replaced for replaced in newest_first if isinstance(replaced, Mark)), None)
         return self._opened
 
     def _repeat_mark(self, segments: SegmentLog) -> None:
@@ -317,10 +319,14 @@ class HistoryRecorder:
         def records() -> Iterator[ReplacedPages]:
             remaining = iter(numbers)
             while batch := list(islice(remaining, RECORD_BYTES // size)):
-                found = ((it, file.read_file_page(it)) for it in batch if file.page_bytes == size)
-                pages = {it: page for it, page in found if page_checksum(it, page) == checksums[it - 1]}
+                found = ((number, file.read_file_page(number)) for number in batch if file.page_bytes == size)
+                pages = {
+                    number: page
+                    for number, page in found
+                    if page_checksum(number, page) == checksums[number - 1]
+                }
                 if pages:
-                    yield packed(pages, [checksums[it - 1] for it in pages])
+                    yield packed(pages, [checksums[number - 1] for number in pages])
 
         with (
             suppress(sqlite3.Error),  # `sql history` shows the states as lost
@@ -329,7 +335,7 @@ class HistoryRecorder:
             ) as reader,
         ):
             reader.executescript("BEGIN; PRAGMA schema_version")
-            in_wal = PageSet(it for it in file.wal_pages() if it in numbers)
+            in_wal = PageSet(number for number in file.wal_pages() if number in numbers)
             for _ in self._saving(in_wal, self._records(in_wal), in_wal):
                 pass
             self.pages_since_image, self._edition_end_s = 0, -math.inf
@@ -371,7 +377,7 @@ class HistoryRecorder:
             self.problem = self._last_logged = ""
 
     def _records(self, numbers: PageSet) -> Iterator[ReplacedPages]:
-        return (packed(*it) for it in self._batches(numbers))
+        return (packed(*batch) for batch in self._batches(numbers))
 
     def _differences(self, numbers: PageSet, changed: PageMap, read: PageReader) -> Iterator[ReplacedPages]:
         """Yield the records for the pages `numbers`, as differences from the new pages where that saves space.
@@ -383,8 +389,10 @@ class HistoryRecorder:
             if 2 * difference(page, read(number)).count(0) < len(page):
                 yield packed(pages, checksums)
             else:
-                differences = {it: difference(old, read(it)) for it, old in pages.items()}
-                yield packed(differences, checksums)._replace(bases=[changed.get(it) or 0 for it in pages])
+                differences = {number: difference(old, read(number)) for number, old in pages.items()}
+                yield packed(differences, checksums)._replace(
+                    bases=[changed.get(number) or 0 for number in pages]
+                )
 
     def _batches(self, numbers: PageSet) -> Iterator[tuple[dict[int, bytes], list[int]]]:
         """Yield the pages `numbers` with their checksums, in batches that each fit into one record of the undo log.
@@ -394,14 +402,16 @@ class HistoryRecorder:
         file = self._file
         remaining = with_progress(numbers, len(numbers), file.page_bytes, "reading", file.on_progress)
         while batch := list(islice(remaining, RECORD_BYTES // file.page_bytes)):
-            if pages := {it: page for it in batch if (page := file.read_page(it))}:
-                yield pages, [file.checksums.get(it) or 0 for it in pages]
+            if pages := {number: page for number in batch if (page := file.read_page(number))}:
+                yield pages, [file.checksums.get(number) or 0 for number in pages]
 
     def _sync(self, segments: SegmentLog, numbers: PageSet, whole: PageSet) -> None:
         if is_new_edition := time.monotonic() >= self._edition_end_s:
             self._edition_end_s, self._edition_pages = time.monotonic() + EDITION_S, len(self._file.checksums)
             self._synced.clear()
-        if is_new_edition or any(it <= self._edition_pages and it not in self._synced for it in numbers):
+        if is_new_edition or any(
+            number <= self._edition_pages and number not in self._synced for number in numbers
+        ):
             segments.sync()
             self._synced.update(whole)
 

@@ -74,7 +74,11 @@ def last_mark(directory: Path) -> Mark | None:
         for name, size in reversed(list_segments(directory).items()):
             with (directory / name).open("rb") as file:
                 file.seek(max(0, size - TAIL_BYTES))
-                if marks := [it for _, it in decode(file.read(TAIL_BYTES), name) if isinstance(it, Mark)]:
+                if marks := [
+                    replaced
+                    for _, replaced in decode(file.read(TAIL_BYTES), name)
+                    if isinstance(replaced, Mark)
+                ]:
                     return marks[-1]
     return None
 
@@ -141,7 +145,7 @@ class SegmentLog:
         if not self.directory.exists():
             return
         oldest_s = self.now_s() - self._age_s * (1 + 1 / SEGMENTS_MIN)
-        self._drop([it for it in self.sizes if start_s(it) <= oldest_s])
+        self._drop([segment for segment in self.sizes if start_s(segment) <= oldest_s])
         if self._age_s >= PINNED_S:  # a state may be a day old when it is pinned, and must last for another
             oldest_s = min(oldest_s, self.now_s() - 2 * PINNED_S * (1 + 1 / SEGMENTS_MIN))
         for pinned in list_pinned(self.directory):
