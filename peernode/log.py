@@ -60,7 +60,9 @@ class Log:
     """Writes the log. `wall_ms` returns the time, so that a simulated daemon logs simulated time."""
 
     def __init__(self, level: str, wall_ms: Callable[[], int], out: TextIO | None = None) -> None:
-        self._min_level, self._wall_ms, self._out = LEVELS.index(level), wall_ms, out or sys.stderr
+        self._min_level = LEVELS.index(level)
+        self._wall_ms = wall_ms
+        self._out = out or sys.stderr
         self.bar = ProgressBar(stream=self._out, quiet=self._min_level > LEVELS.index("info"))
         """A progress bar below the last line. Each new line erases it first."""
         self.recent: deque[LogRecord] = deque(maxlen=LOG_LINES_KEPT)

@@ -23,7 +23,9 @@
 
 from __future__ import annotations
 
-_VERSIONED, _COUNTER, _EPHEMERAL = 1 << 60, 1 << 61, 1 << 62
+_VERSIONED = 1 << 60
+_COUNTER = 1 << 61
+_EPHEMERAL = 1 << 62
 _COUNTER_FLAG = 1 << 61
 _RUN_BITS = 48
 

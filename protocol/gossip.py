@@ -178,7 +178,10 @@ class Gossip(Component):
         routes: Routes | None = None,
     ) -> None:
         self._routes = routes
-        self._config, self._me, self._relays, self._is_known = config, me, relays, is_known
+        self._config = config
+        self._me = me
+        self._relays = relays
+        self._is_known = is_known
         self._pruned: dict[LinkId, set[NodeId]] = {}
         """For each link, the authors whose messages are not pushed eagerly on it."""
         self._pending_prunes: list[tuple[LinkId, NodeId]] = []

@@ -122,8 +122,13 @@ class StoreComponents(CollectionParts, SiblingRules, ABC):
         rng: Random,
         now: Instant,
     ) -> None:
-        self.config, self.identity, self.store, self.keyspaces = config, identity, store, keyspaces
-        self.time, self.cluster, self.ephemeral_owners = time, cluster, ephemeral_owners
+        self.config = config
+        self.identity = identity
+        self.store = store
+        self.keyspaces = keyspaces
+        self.time = time
+        self.cluster = cluster
+        self.ephemeral_owners = ephemeral_owners
         self.disk = disk
         self._me, self._rng = (node, identity.run), rng
         self.writer_id = make_writer_id(node, identity.run, now)
@@ -167,7 +172,10 @@ class StoreComponents(CollectionParts, SiblingRules, ABC):
         self.scrubber = Scrubber(self.replica, store, self.time, self.config.tombstone_age_s)
 
     def _build_recovery(self) -> None:
-        config, replica, store, cluster = self.config, self.replica, self.store, self.cluster
+        config = self.config
+        replica = self.replica
+        store = self.store
+        cluster = self.cluster
         self.clock_repair = ClockRepair(
             replica=replica,
             time=self.time,
@@ -194,7 +202,10 @@ class StoreComponents(CollectionParts, SiblingRules, ABC):
         self.first_sync = FirstSync(config, replica, store, self.identity.copy_id)
 
     def _build_anti_entropy(self, pulls: PullControl, *, reports_skipped_rows: bool) -> None:
-        config, replica, store, cluster = self.config, self.replica, self.store, self.cluster
+        config = self.config
+        replica = self.replica
+        store = self.store
+        cluster = self.cluster
         half_syncs = HalfSyncs(config, replica, store, lambda: self.withheld_versions, lambda: self.readiness)
         self.withheld_versions = WithheldVersions(replica, store, half_syncs)
         self.sync_receiver = sync = SyncReceiver(
@@ -247,7 +258,9 @@ class StoreComponents(CollectionParts, SiblingRules, ABC):
         self.value_purger = ExpiredValuePurger(replica, self.store, self.time, now, cluster)
 
     def _build_counters(self) -> None:
-        replica, keyspaces, cluster = self.replica, self.keyspaces, self.cluster
+        replica = self.replica
+        keyspaces = self.keyspaces
+        cluster = self.cluster
         self.counter_reset = CounterReset(
             replica,
             keyspaces,
@@ -261,7 +274,9 @@ class StoreComponents(CollectionParts, SiblingRules, ABC):
         self.counters = Counters(replica, keyspaces, self.counter_reset, self.writer_id, self.time, cluster)
 
     def _build_collections(self) -> None:
-        replica, store, time = self.replica, self.store, self.time
+        replica = self.replica
+        store = self.store
+        time = self.time
         self.collection_gate = gate = FormatGate(replica, store, self.links, self.cluster)
         self.collection_reader = reader = CollectionReader(store, replica)
         self.collection_cache = cache = CollectionCache(reader, replica)
@@ -280,7 +295,10 @@ class StoreComponents(CollectionParts, SiblingRules, ABC):
         self.superseded_headers = SupersededHeaders(replica, reader, writer, gate, self.readiness)
 
     def _build_kv(self) -> None:
-        replica, keyspaces, store, cluster = self.replica, self.keyspaces, self.store, self.cluster
+        replica = self.replica
+        keyspaces = self.keyspaces
+        store = self.store
+        cluster = self.cluster
         renderer, run = self.renderer, self.identity.run
         self.startup_queue = StartupQueue(
             self.write_gate, self.first_sync, keyspaces, self.vector_compactor, replica, self.disk
@@ -335,7 +353,9 @@ class StoreComponents(CollectionParts, SiblingRules, ABC):
     def _build_garbage_collector(
         self, now: Instant, sharers: Callable[[], Iterable[TombstonePurger]]
     ) -> None:
-        config, replica, store = self.config, self.replica, self.store
+        config = self.config
+        replica = self.replica
+        store = self.store
         voted = VotedTombstones(
             config, replica, self.cluster, self.clock.time, self.sync_receiver.peer_heads, self._raise_floor
         )

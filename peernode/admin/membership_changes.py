@@ -364,7 +364,9 @@ def users_of_admitted_clients(api: Api, revocations: list[Revocation]) -> tuple[
     The first names the users with a client that keeps its access, and the second those with one that is locked out.
     """
     bans = [decode(revocation.statement, type=BanStatement) for revocation in revocations]
-    listed, kept, locked_out = {client for ban in bans for client in ban.clients}, set[str](), set[str]()
+    listed = {client for ban in bans for client in ban.clients}
+    kept = set[str]()
+    locked_out = set[str]()
     for ban in bans:
         for client, user in api.node.users.clients_admitted_by(ban.node, ban.name).items():
             (kept if client in listed else locked_out).add(user)

@@ -34,7 +34,9 @@ from .keyspace import KeyspaceCreate
 NeedsRule = Callable[[Api, Any], Needs]
 """Computes the needs of a request from its parsed parameters."""
 
-READ, WRITE, ADMIN = Level.READ, Level.WRITE, Level.ADMIN
+READ = Level.READ
+WRITE = Level.WRITE
+ADMIN = Level.ADMIN
 
 
 def needs_of(api: Api, method: str, params: object) -> Needs:

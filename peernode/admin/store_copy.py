@@ -43,7 +43,9 @@ def copy(api: Api, _: NoParams, respond: Responder[StoreCopy], sink: Notificatio
 
     The copy and the blobs that it names are kept until the client's connection closes.
     """
-    lock, data_dir, scope = COPY_LOCK.get(api), api.runtime.data_dir, trio.CancelScope()
+    lock = COPY_LOCK.get(api)
+    data_dir = api.runtime.data_dir
+    scope = trio.CancelScope()
 
     async def hold_copy() -> None:
         with trio.move_on_after(COPY_LOCK_WAIT_S) as waiting:

@@ -35,7 +35,9 @@ from .rpc_types import Responder
 from .subscriptions import NotificationSink
 
 SURVEYING = frozenset(("members.reports", "node.ok_to_stop", "sync.keys", "sync.status", "sync.wait"))
-TOKEN_WAITS, SHARD_WATCHERS, REPLY_BYTES = "waiting reads", "shard watchers", "the size of answers"
+TOKEN_WAITS = "waiting reads"
+SHARD_WATCHERS = "shard watchers"
+REPLY_BYTES = "the size of answers"
 METHOD_LIMITS = {
     "event.publish": PUBLISHERS_WAITING_MAX,
     "event.request": REQUESTS_OUTGOING_MAX,

@@ -191,7 +191,9 @@ class AsyncEvents:
     """
 
     def __init__(self, subscription: AsyncSubscription, heard: EventResumeState) -> None:
-        self._subscription, self._state, self._responder = subscription, heard, heard.responder
+        self._subscription = subscription
+        self._state = heard
+        self._responder = heard.responder
 
     @property
     def places(self) -> list[Place]:

@@ -43,7 +43,9 @@ class AgeClock:
     """
 
     def __init__(self, path: Path, last: Reading, downtime_s_max: float) -> None:
-        self._path, self._boot_id, self._next_save_s = path, "", -math.inf
+        self._path = path
+        self._boot_id = ""
+        self._next_save_s = -math.inf
         with suppress(OSError):
             self._boot_id = BOOT_ID.read_text()
         with suppress(OSError, ValueError, TypeError):

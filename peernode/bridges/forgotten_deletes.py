@@ -109,7 +109,10 @@ class ForgottenDeletes:
     def __init__(
         self, node: Client, keyspace: str, store: VersionStore, delete_body: Any, table: str = ""
     ) -> None:
-        self._node, self._keyspace, self._store, self._delete_body = node, keyspace, store, delete_body
+        self._node = node
+        self._keyspace = keyspace
+        self._store = store
+        self._delete_body = delete_body
         self._horizons = VersionStore(node, keyspace, lambda body: body is None, prefix=store.prefix)
         self._horizons.granted_prefix = HORIZON_KEY.decode() if table else ""
         self._key = HORIZON_KEY + (b"/" + table.encode() if table else b"")

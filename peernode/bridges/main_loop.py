@@ -123,7 +123,10 @@ class Bridge:
         is_read_only: bool = False,
         role: str = SENDS,
     ) -> None:
-        self.node, self.location, self.keyspace, self.log = node, location, keyspace, log
+        self.node = node
+        self.location = location
+        self.keyspace = keyspace
+        self.log = log
         self.clock = ClusterClock(node)
         self._path = path and path.absolute()
         self._signal: int | None = None

@@ -65,7 +65,9 @@ class ResponderPresence:
 
     def __init__(self, connect: Callable[[], Client], topic: str) -> None:
         self._connect, self._topic = connect, topic
-        self.has_ended, self.reason, self.is_orderly = threading.Event(), "it was ended", True
+        self.has_ended = threading.Event()
+        self.reason = "it was ended"
+        self.is_orderly = True
 
     def run(self) -> None:
         while True:

@@ -22,8 +22,12 @@ VALUE_BYTES_MAX = 64 << 20
 STEPS_PER_POLL = 100_000
 """How many instructions SQLite runs between two chances to interrupt it, which takes a few milliseconds."""
 ALL_FINDINGS = 2**31 - 1
-TREE_HEADING, WRONG_COUNT, UNUSED_PAGE = "*** in database", "wrong # of entries in index", "never used"
-"""Parts of SQLite's findings, which have no codes."""
+
+# Parts of SQLite's findings, which have no codes.
+TREE_HEADING = "*** in database"
+WRONG_COUNT = "wrong # of entries in index"
+UNUSED_PAGE = "never used"
+
 ZEROS_IN_SCHEMA = "SELECT 1 FROM sqlite_master WHERE CAST(sql AS BLOB) != CAST(substr(sql, 1) AS BLOB)"
 """Finds a statement with a NUL character, at which `substr` stops."""
 

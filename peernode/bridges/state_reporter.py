@@ -27,7 +27,9 @@ class StateReporter:
     """
 
     def __init__(self, node: Client, identity: dict[str, str], wake: Callable[[], None]) -> None:
-        self._node, self._identity, self._wake = node, identity, wake
+        self._node = node
+        self._identity = identity
+        self._wake = wake
         self.has_started = False
         self.is_drained = False
         """Whether this command, which is stopping, found in its last check that all its changes have been sent."""

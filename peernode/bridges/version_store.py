@@ -47,8 +47,12 @@ class VersionStore:
         unpack: Callable[[bytes], ItemVersion | None] = unpack_version,
         prefix: bytes = b"",
     ) -> None:
-        self._pack, self._unpack, self.prefix = pack, unpack, prefix
-        self._node, self._keyspace, self._is_valid = node, keyspace, is_valid
+        self._pack = pack
+        self._unpack = unpack
+        self.prefix = prefix
+        self._node = node
+        self._keyspace = keyspace
+        self._is_valid = is_valid
 
     def read(self, keys: Iterable[bytes]) -> dict[bytes, StoredVersions]:
         keys = list(keys)

@@ -42,8 +42,12 @@ class KeyspaceSaver:
         names_keyspace: bool = True,
         time_ms: Callable[[], float | None] = lambda: None,
     ) -> None:
-        self._context, self._node, self._keyspace = context, node, keyspace
-        self._write, self._report, self._time_ms = write, report, time_ms
+        self._context = context
+        self._node = node
+        self._keyspace = keyspace
+        self._write = write
+        self._report = report
+        self._time_ms = time_ms
         self._line_keyspace = keyspace if names_keyspace else None
         self.stall_s = context.timeout_s if context.has_timeout else STALL_S
         self._spool: IO[bytes] | None = None
@@ -162,7 +166,9 @@ class BlobLoader:
         if_absent: bool,
         interceptor: KeyInterceptor | None = None,
     ) -> None:
-        self._channel, self._key, self._keyspace = channel, key, keyspace
+        self._channel = channel
+        self._key = key
+        self._keyspace = keyspace
         self._acks, self._if_absent = acks, if_absent
         self._interceptor, self._is_intercepted = interceptor, False
         self._rolls_back = interceptor is not None and interceptor.rolls_back

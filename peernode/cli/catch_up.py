@@ -28,7 +28,9 @@ def catch_up(node: Client, output: Output, sharded: Sequence[str] | None) -> Cau
     `sharded` names the sharded keyspaces to include, or is None for all. An older daemon cannot wait.
     """
     result: CaughtUp = {"token": "", "unreachable": [], "missing": [], "has_progress": False}
-    wait_ms, until_s, shown = FIRST_WAIT_MS, time.monotonic() + PATIENCE_S, ""
+    wait_ms = FIRST_WAIT_MS
+    until_s = time.monotonic() + PATIENCE_S
+    shown = ""
     while "sync.wait" in node.info()["methods"]:
         with Channel(node.path, timeout_s=node.timeout_s + OVERHEAD_S + wait_ms / 1000) as channel:
             result = channel.call(

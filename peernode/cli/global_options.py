@@ -394,7 +394,9 @@ class CommandGroup(InheritingCommand, click.Group):
     def resolve_command(
         self, context: click.Context, args: list[str]
     ) -> tuple[str | None, click.Command | None, list[str]]:
-        commands, path, word = self.list_commands(context), subcommand_path(context), args[0]
+        commands = self.list_commands(context)
+        path = subcommand_path(context)
+        word = args[0]
         if word not in commands:
             if name := resolve_alias(path, word):
                 args = [name, *args[1:]]

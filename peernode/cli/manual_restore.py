@@ -39,8 +39,13 @@ class ManualRestore:
         *,
         overwrite: bool,
     ) -> None:
-        self._node, self._keyspace, self._selection, self._report = node, keyspace, selection, report
-        self._time_ms, self._made_ms, self._overwrite = time_ms, made_ms, overwrite
+        self._node = node
+        self._keyspace = keyspace
+        self._selection = selection
+        self._report = report
+        self._time_ms = time_ms
+        self._made_ms = made_ms
+        self._overwrite = overwrite
         self._files = file_version_store(node, keyspace)
         self._rows = VersionStore(node, keyspace, is_valid_body)
         self._horizons = VersionStore(node, keyspace, lambda body: body is None)

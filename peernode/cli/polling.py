@@ -32,7 +32,9 @@ def poll(context: Context, query: Callable[[Client], T], interval_s: Callable[[T
                     response = query(node)
                     if not has_succeeded:
                         report_stage(Stage.RUNNING)
-                    node.timeout_s, has_succeeded, is_disconnected = POLL_TIMEOUT_S, True, False
+                    node.timeout_s = POLL_TIMEOUT_S
+                    has_succeeded = True
+                    is_disconnected = False
                     yield response
                     time.sleep(max(0.0, min(interval_s(response), deadline_s - time.monotonic())))
         except PeernodeError as error:

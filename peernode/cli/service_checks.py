@@ -48,7 +48,9 @@ class Checker:
         self.valid_s = self._timeout_s * (2 * len(probes) + 1)
         """How long a result counts as evidence: its own round, the next one, and a margin."""
         self._verdict: Verdict = ("starting", "the check has not passed yet")
-        self._failures, self._has_passed, self._checked_s = 0, False, math.inf
+        self._failures = 0
+        self._has_passed = False
+        self._checked_s = math.inf
 
     @property
     def verdict(self) -> Verdict:
@@ -113,7 +115,9 @@ class CommandProbe:
     """
 
     def __init__(self, command: str, parent: ProcessTree) -> None:
-        self._command, self._tree, self._is_closed = command, ProcessTree(), False
+        self._command = command
+        self._tree = ProcessTree()
+        self._is_closed = False
         self._environment = {**child_environment(), "PEERNODE_CHECK_MARKS": f"{parent.tag} {self._tree.tag}"}
         self._starting = threading.Lock()
 

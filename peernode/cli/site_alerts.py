@@ -194,7 +194,9 @@ def poll_sites(context: Context, interval_s: float, start_wait_s: float) -> Iter
             if not has_answered:
                 report_stage(Stage.RUNNING)
                 context.output.notice("watching; press Ctrl-C to stop")
-            sites, failed_s, listing_s = [*members, host, *leaves], None, time.monotonic() - listed_s
+            sites = [*members, host, *leaves]
+            failed_s = None
+            listing_s = time.monotonic() - listed_s
             has_answered = True
         except PeernodeError as error:
             if not (isinstance(error, NoDaemon | TimedOut) or error.retryable):

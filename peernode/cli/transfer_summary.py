@@ -29,7 +29,9 @@ class TransferSummary:
     """
 
     def __init__(self, verb: str, *, dry_run: bool = False) -> None:
-        self._verb, self._dry_run, self._started_s = verb, dry_run, time.monotonic()
+        self._verb = verb
+        self._dry_run = dry_run
+        self._started_s = time.monotonic()
         self.count = self.bytes = self._failures = self._skips = 0
         self._listed: list[Skipped] = []
         self._preview_keys: list[bytes] = []

@@ -219,7 +219,10 @@ class Upload:
     """A blob that is being uploaded: see `Blobs.upload`. After `finish`, `chunks` is its chunk list."""
 
     def __init__(self, calls: _BlobCalls, handle: int, acks: int | None, offers: bool) -> None:
-        self._calls, self._handle, self._acks, self._makes_offers = calls, handle, acks, offers
+        self._calls = calls
+        self._handle = handle
+        self._acks = acks
+        self._makes_offers = offers
         self.chunks: list[Chunk] = []
         self.bytes_sent = 0
         self._with_content: set[Chunk] = set()
@@ -362,7 +365,10 @@ class _StallTimer:
     """Detects that a count of bytes has not changed for `stall_s`, and reports how long it has not."""
 
     def __init__(self, stall_s: float, report: Callable[[float], None]) -> None:
-        self._stall_s, self._report, self._count, self._changed_s = stall_s, report, 0, time.monotonic()
+        self._stall_s = stall_s
+        self._report = report
+        self._count = 0
+        self._changed_s = time.monotonic()
 
     def is_stalled(self, count: int) -> bool:
         if count != self._count:

@@ -79,7 +79,9 @@ class NearCacheEntry:
     __slots__ = ("expires_s", "generation", "is_used", "item", "size")
 
     def __init__(self, item: Item | None, generation: int, read_s: float, size: int) -> None:
-        self.item, self.generation, self.size = item, generation, size
+        self.item = item
+        self.generation = generation
+        self.size = size
         left_ms = item.expires_in_ms if item is not None else None
         self.expires_s = read_s + left_ms / 1000 - EXPIRY_MARGIN_S if left_ms else float("inf")
         """The `boot_time_s` at which the entry expires.

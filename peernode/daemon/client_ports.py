@@ -103,7 +103,10 @@ def open_redis(options: RunOptions) -> redis.RedisConfig | None:
                 code=2,
             )
         return None
-    listener, password, cluster_listener, cluster_address = None, None, None, ""
+    listener = None
+    password = None
+    cluster_listener = None
+    cluster_address = ""
     if options.redis is not None:
         listener, password = open_port(REDIS, options.redis, options.redis_password_file, options)
     if options.redis_cluster is not None:

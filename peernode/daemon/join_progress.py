@@ -11,7 +11,9 @@ from ..text.progress import REDRAW_INTERVAL_S
 
 async def show_join_progress(runtime: Runtime) -> None:
     """Update the bar until the first sync is complete, and the blobs that its entries name have arrived."""
-    log, node, total = runtime.log, runtime.node, 0
+    log = runtime.log
+    node = runtime.node
+    total = 0
     if not log.bar.is_enabled:
         return
     log.bar.label = "fetching data"

@@ -49,8 +49,12 @@ class Startup:
         writer: StoreWriter,
         environment: Environment,
     ) -> None:
-        self._config, self._keys, self._location = config, keys, location
-        self._reader, self._writer, self._environment = reader, writer, environment
+        self._config = config
+        self._keys = keys
+        self._location = location
+        self._reader = reader
+        self._writer = writer
+        self._environment = environment
         self._random: Random = environment.random()
         # If the disk was too full to replay the journal, its rows are served from memory until the first commit.
         reader.on_durable(writer.recovery.changes, RECOVERED_SEGMENT)

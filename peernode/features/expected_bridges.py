@@ -27,12 +27,14 @@ EXPECTED_BRIDGES_MAX = 2048
 
 Beyond this number, the node forgets the oldest command that sends no data, or the oldest of all if each one does.
 """
-CRASH_LOOP_FAILURES, CRASH_LOOP_APART_S, CRASH_LOOP_QUIET_S = 3, 300.0, 10.0
-"""The thresholds for detecting that a `files`, `sql` or `reply` command is in a crash loop.
 
-A loop is `CRASH_LOOP_FAILURES` failures, each at most `CRASH_LOOP_APART_S` after the previous one. It ends when the
-command has not failed for twice the longest of those intervals, and for at least `CRASH_LOOP_QUIET_S`.
-"""
+# The thresholds for detecting that a `files`, `sql` or `reply` command is in a crash loop. A loop is
+# `CRASH_LOOP_FAILURES` failures, each at most `CRASH_LOOP_APART_S` after the previous one. It ends when the command
+# has not failed for twice the longest of those intervals, and for at least `CRASH_LOOP_QUIET_S`.
+CRASH_LOOP_FAILURES = 3
+CRASH_LOOP_APART_S = 300.0
+CRASH_LOOP_QUIET_S = 10.0
+
 KILLED, NOT_BACK = "it was killed, or has crashed", "it has not started since the node did"
 BoundedText = Annotated[str, msgspec.Meta(max_length=BRIDGE_PROBLEM_CHARS_MAX)]
 
@@ -158,7 +160,9 @@ class ExpectedBridges:
         Once the command has finished starting, the stopped commands on the same directory or database are no longer
         expected. If the command has also run before, that applies only to those that have never finished starting.
         """
-        bridge, has_started, before = connection.identity, connection.has_started, self.running.get(sink)
+        bridge = connection.identity
+        has_started = connection.has_started
+        before = self.running.get(sink)
         self.running[sink] = connection
         self._not_back.discard(bridge)
         if before is None and has_started and bridge.kind != "reply":  # `reply` has no phase of starting

@@ -64,7 +64,9 @@ class PollLoop(ABC, Generic[C]):
     before the cancellation still runs."""
 
     def __init__(self, listener: socket.socket | None, api: Api, log: Log) -> None:
-        self._listener, self.api, self.log = listener, api, log
+        self._listener = listener
+        self.api = api
+        self.log = log
         self._to_flush: dict[C, None] = {}
         self._to_resume: dict[C, None] = {}
         self._resume_wakeup = trio.lowlevel.ParkingLot()

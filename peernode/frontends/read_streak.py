@@ -37,7 +37,9 @@ class ReadStreaks:
     """Decides when the poll loop with the epoll descriptor `fd` may start a streak, and runs it."""
 
     def __init__(self, fd: int, activity: NodeActivity, now: Callable[[], float]) -> None:
-        self._fd, self._activity, self._now = fd, activity, now
+        self._fd = fd
+        self._activity = activity
+        self._now = now
         self._last_served_s = -inf
         self._last_futile_s = -inf
         """When a streak last got no request. A client that a task relays, for example, cannot send one meanwhile."""

@@ -36,7 +36,10 @@ class TlsSocket:
         address: str,
         now_s: Callable[[], float] = trio.current_time,
     ) -> None:
-        self.socket, self._log, self._frontend, self._address = sock, certificate.log, frontend, address
+        self.socket = sock
+        self._log = certificate.log
+        self._frontend = frontend
+        self._address = address
         self._incoming, self._outgoing = ssl.MemoryBIO(), ssl.MemoryBIO()
         self._tls = certificate.current.context.wrap_bio(self._incoming, self._outgoing, server_side=True)
         self.handshake_bytes = 0

@@ -70,7 +70,10 @@ class BulkConnection:
     def __init__(
         self, peer: NodeId, stream: TlsStream, services: Mapping[str, BulkService], traffic: TrafficCounters
     ) -> None:
-        self._peer, self._stream, self._services, self._traffic = peer, stream, services, traffic
+        self._peer = peer
+        self._stream = stream
+        self._services = services
+        self._traffic = traffic
         self._pending: dict[int, PendingRequest] = {}
         self._free_ids = trio.Semaphore(BULK_REQUESTS_MAX)
         self._to_send, self._unsent = trio.open_memory_channel[tuple[int, str, bytes]](BULK_REQUESTS_MAX)

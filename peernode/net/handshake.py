@@ -26,7 +26,9 @@ class HandshakeResult:
     def __init__(
         self, established: EstablishedLink, decoder: FrameDecoder, early_frames: list[tuple[FrameKind, bytes]]
     ) -> None:
-        self.established, self.decoder, self.early_frames = established, decoder, early_frames
+        self.established = established
+        self.decoder = decoder
+        self.early_frames = early_frames
 
 
 async def perform_handshake(

@@ -42,7 +42,9 @@ class LinkClosedByPeer(Exception):
 
     def __init__(self, detail: str, reason: CloseReason | None = None, proof: bytes = b"") -> None:
         super().__init__(detail)
-        self.detail, self.reason, self.proof = detail, reason, proof
+        self.detail = detail
+        self.reason = reason
+        self.proof = proof
 
 
 @dataclass
@@ -76,7 +78,9 @@ class Link:
         self.id, self.peer = link, peer
         self._read_loop = read_loop
         self._traffic = traffic
-        self._stream, self._decoder, self._early_frames = stream, decoder, early_frames
+        self._stream = stream
+        self._decoder = decoder
+        self._early_frames = early_frames
         self._compression = FrameCompression(LINK_WINDOW_BITS, FRAME_BYTES_MAX) if is_compressed else None
         self._unpacked, self._parts = FrameDecoder(), FrameDecoder()
         self.outbox = Outbox(self._compression, cuts=cuts_frames)

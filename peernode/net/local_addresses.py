@@ -29,7 +29,9 @@ DUMP_BYTES_MAX = 1 << 16
 """The receive buffer size, which exceeds any single datagram of a netlink response."""
 
 IFF_UP, IFF_LOWER_UP = 0x1, 0x10000
-IFLA_MASTER, IFLA_LINKINFO, IFLA_INFO_KIND = 10, 18, 1
+IFLA_MASTER = 10
+IFLA_LINKINFO = 18
+IFLA_INFO_KIND = 1
 IFA_ADDRESS, IFA_LOCAL = 1, 2
 SECONDARY, NOT_IN_USE = 0x01, 0x08 | 0x20 | 0x40
 """Address flags. `SECONDARY` is IFA_F_SECONDARY (IFA_F_TEMPORARY in IPv6).
@@ -107,7 +109,9 @@ def _own_addresses_or_empty() -> list[InterfaceAddress]:
 
 def _interfaces() -> dict[int, bool]:
     """Map the index of each network interface that is up to whether it leads to other machines."""
-    interfaces, bridges, uplinked = {}, set(), set()
+    interfaces = {}
+    bridges = set()
+    uplinked = set()
     for (_, _, index, flags, _), attributes in _dump(GET_LINK, LINK):
         kind = dict(_attributes(attributes.get(IFLA_LINKINFO, b""))).get(IFLA_INFO_KIND, b"").rstrip(b"\0")
         if flags & IFF_UP:

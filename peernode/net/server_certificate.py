@@ -29,7 +29,9 @@ class ServerCertificate:
     """
 
     def __init__(self, cert_file: Path, key_file: Path, log: Log, time_ms: Callable[[], int]) -> None:
-        self._cert_file, self._key_file, self.log = cert_file, key_file, log
+        self._cert_file = cert_file
+        self._key_file = key_file
+        self.log = log
         self.time_ms = time_ms
         """Returns the time against which the certificate's validity is checked: cluster time once the node runs."""
         self.current = load_certificate(cert_file, key_file)

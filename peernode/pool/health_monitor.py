@@ -21,7 +21,9 @@ from ..client.transport.fork_safety import (
 from ..resilience.health_probes import Health, health_of
 from ..system.boot_clock import boot_time_s
 
-HEALTHY_S, DEGRADED_S, TIMEOUT_S = 0.1, 0.5, 3.0
+HEALTHY_S = 0.1
+DEGRADED_S = 0.5
+TIMEOUT_S = 3.0
 PROBE_INTERVAL_S = 1.0
 
 
@@ -53,7 +55,9 @@ class NodeMonitor:
     def health(self) -> Health:
         """The result of the last probe, or "down" if the current probe is overdue. Starts probing if needed."""
         if not self._background.is_started:  # earlier results may predate a fork
-            self._last_health, self.is_behind, self.is_unreachable = "unknown", False, False
+            self._last_health = "unknown"
+            self.is_behind = False
+            self.is_unreachable = False
             self._background.ensure_started()
         process, sent_s = self._pending_probe or (None, 0.0)
         is_overdue = boot_time_s() - sent_s > DEGRADED_S and process == this_process()

@@ -62,7 +62,9 @@ class NodeRouter:
         is_unreachable: Callable[[str], bool] = lambda _: False,
     ) -> None:
         self.balancer = BALANCERS[balance](nodes)
-        self._health, self._is_behind, self._is_unreachable = health, is_behind, is_unreachable
+        self._health = health
+        self._is_behind = is_behind
+        self._is_unreachable = is_unreachable
         self._breakers: dict[str, CircuitBreaker] = {}
         self._lock, self._sticky_node = PerProcess(RLock), ""
         self.session = CausalSession()

@@ -98,7 +98,9 @@ class CircuitStateMachine:
 
     def _transition(self, until_s: float | None) -> None:
         self._generation += 1
-        self._open_until_s, self._failures, self._trial_until_s = until_s, 0, None
+        self._open_until_s = until_s
+        self._failures = 0
+        self._trial_until_s = None
 
 
 class GuardedBlock:

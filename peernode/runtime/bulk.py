@@ -53,7 +53,10 @@ class BulkPeer:
     """The bulk connection of one link. `dialled` is the peer's address if this node dialled the link."""
 
     def __init__(self, link: LinkId, node: NodeId, dialled: str | None, *, is_relayed: bool) -> None:
-        self.link, self.node, self.dialled, self.is_relayed = link, node, dialled, is_relayed
+        self.link = link
+        self.node = node
+        self.dialled = dialled
+        self.is_relayed = is_relayed
         self.connection: BulkConnection | None = None
         self.attempt: trio.Event | None = None
         """The event that ends the current attempt to open a connection, or None if there is no attempt."""

@@ -31,7 +31,9 @@ class Account:
         disconnect: Callable[[], None],
         buffered_bytes: Callable[[], int] = int,
     ) -> None:
-        self._memory, self.client, self.disconnect = memory, client, disconnect
+        self._memory = memory
+        self.client = client
+        self.disconnect = disconnect
         self.buffered_bytes, self.pinned_bytes = buffered_bytes, 0
         self._reported_bytes = 0
         memory.accounts[self] = None

@@ -144,7 +144,9 @@ class ClientPort(SlotPool):
 
     def __init__(self, limit: ConnectionLimit, name: str, connections_max: int) -> None:
         super().__init__()
-        self.limit, self.name, self.connections_max = limit, name, connections_max
+        self.limit = limit
+        self.name = name
+        self.connections_max = connections_max
         self.has_anonymous = trio.lowlevel.ParkingLot()
 
     def admit(self, slot: Slot) -> Slot:

@@ -61,7 +61,9 @@ class DiskHealth:
     """Derives from commit results whether the disk is slow, full or stuck. `now_s` is the monotonic clock."""
 
     def __init__(self, data_dir: Path, log: Log, now_s: Callable[[], float]) -> None:
-        self._data_dir, self._log, self._now_s = data_dir, log, now_s
+        self._data_dir = data_dir
+        self._log = log
+        self._now_s = now_s
         self._syncs_s: deque[float] = deque([0.0], maxlen=SLOW_SYNCS_MIN)
         self._synced_s = -inf
         self.commit_error = ""

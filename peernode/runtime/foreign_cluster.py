@@ -70,7 +70,9 @@ class ForeignDials:
     def __init__(
         self, log: Log, now_s: Callable[[], float], is_alone: Callable[[], bool], *, has_secret: bool = False
     ) -> None:
-        self._log, self._now_s, self.is_alone = log, now_s, is_alone
+        self._log = log
+        self._now_s = now_s
+        self.is_alone = is_alone
         self._dials: deque[ForeignDial] = deque(maxlen=FOREIGN_DIALS_MIN)
         self._logged_s = -inf
         self.remedy = SAME_SECRET_REMEDY if has_secret else REJOIN_REMEDY

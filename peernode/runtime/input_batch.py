@@ -16,7 +16,9 @@ class InputBatch:
     def __init__(
         self, prepare: Callable[[], None], end_turn: Callable[[], None], read_clock: Callable[[], Instant]
     ) -> None:
-        self._prepare, self._end_turn, self._read_clock = prepare, end_turn, read_clock
+        self._prepare = prepare
+        self._end_turn = end_turn
+        self._read_clock = read_clock
         self._now: Instant | None = None
         self.is_open = False
 

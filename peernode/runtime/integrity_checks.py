@@ -92,7 +92,9 @@ class IntegrityChecker:
             while True:
                 with trio.move_on_after(INTEGRITY_CHECK_INTERVAL_S):
                     await self._requested.wait()
-                self._requested, callbacks, self._callbacks = trio.Event(), self._callbacks, []
+                self._requested = trio.Event()
+                callbacks = self._callbacks
+                self._callbacks = []
                 if callbacks:  # a client's check covers the writes of the last minutes too
                     await self.apply_journal()
                 result = await self._check()

@@ -25,7 +25,9 @@ class Keepalives:
     """
 
     def __init__(self, node: Node, links: Mapping[LinkId, Link], tick_due_s: Callable[[], float]) -> None:
-        self._node, self._links, self._tick_due_s = node, links, tick_due_s
+        self._node = node
+        self._links = links
+        self._tick_due_s = tick_due_s
         self._sent_s = 0.0
 
     def send(self) -> None:

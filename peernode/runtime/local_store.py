@@ -39,7 +39,9 @@ class LocalStore:
     """The response to a request that this store cannot serve. The root store serves every request."""
 
     def __init__(self, owner: StoreOwner, core: Node, reader: TableReader) -> None:
-        self._owner, self._core, self.reader = owner, core, reader
+        self._owner = owner
+        self._core = core
+        self.reader = reader
         self._components: StoreComponents = core.components
         self.queries = core.queries.root_store
         self.page_bytes = SCAN_BYTES_MAX

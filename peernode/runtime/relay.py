@@ -173,7 +173,9 @@ class Relay:
 
 async def join_relay(owner: RelayOwner, effect: JoinRelay) -> None:
     """Connect to a relay, authenticate the member at the other end, and serve the connection until it closes."""
-    offer, sock, serve = effect.offer, None, None
+    offer = effect.offer
+    sock = None
+    serve = None
     try:
         with trio.move_on_after(3 * HANDSHAKE_S) as attempt:
             on_socket = partial(owner.inject_faults, peer=effect.relay, dialled=effect.address)

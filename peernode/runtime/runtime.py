@@ -356,7 +356,9 @@ class Runtime:
 
     def _effect_handlers(self) -> dict[type, Callable[[Any], None]]:
         """Return the function that performs each type of effect, except for `Send`."""
-        nursery, links, log = self.nursery, self.links, self.log
+        nursery = self.nursery
+        links = self.links
+        log = self.log
         return {
             **dict.fromkeys(Notification.__subclasses__(), self._notify),
             Reply: self._reply,

@@ -52,7 +52,9 @@ class WriteTrace:
         bytes_max: int = TRACE_BYTES_MAX,
     ) -> None:
         self._bytes_max = bytes_max
-        self._node_id, self._time_ms, self._is_joining = node_id, time_ms, is_joining
+        self._node_id = node_id
+        self._time_ms = time_ms
+        self._is_joining = is_joining
         self._batches: deque[tuple[int, TraceAction, bytes, NodeId | None]] = deque()
         self._bytes, self._is_full = 0, False
         self.since_ms = time_ms()

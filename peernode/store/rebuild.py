@@ -223,7 +223,9 @@ class TwoWayScan:
     """
 
     def __init__(self, connection: sqlite3.Connection, query: str, order: str) -> None:
-        self._connection, self._query, self._order = connection, query, order
+        self._connection = connection
+        self._query = query
+        self._order = order
         self.is_complete = False
 
     def __iter__(self) -> Iterator[Row]:
@@ -252,8 +254,12 @@ class EntrySalvager:
         tables: Tables,
         stores: set[int],
     ) -> None:
-        self._old, self._lookup, self._new = old, lookup, new
-        self._tables, self._table, self._stores = tables, f"{tables.prefix}entry", stores
+        self._old = old
+        self._lookup = lookup
+        self._new = new
+        self._tables = tables
+        self._table = f"{tables.prefix}entry"
+        self._stores = stores
         self._columns = f"{tables.replica}, {entry_columns(old)}"
         origins = new.execute(f"SELECT {tables.replica}, id, node, lineage FROM {tables.prefix}origin")
         self._origins = {(replica, origin_id): origin for replica, origin_id, *origin in origins}

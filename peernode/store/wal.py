@@ -20,7 +20,9 @@ from .schema import PAGE_BYTES, open_reader
 DISK_FULL_CODES = (sqlite3.SQLITE_FULL, sqlite3.SQLITE_IOERR_WRITE)
 """The SQLite errors for a write that the file system refused. An exceeded quota appears as an I/O error."""
 
-HEADER_BYTES, FRAME_HEADER_BYTES, SALT_BYTES = 32, 24, 8
+HEADER_BYTES = 32
+FRAME_HEADER_BYTES = 24
+SALT_BYTES = 8
 READ_LOCKS = range(123, 128)
 """The offsets of the readers' lock bytes in the -shm file (https://sqlite.org/walformat.html#wal_locks)."""
 

@@ -26,7 +26,9 @@ NTPD_START_ERROR_US = 16
 
 It means 16 seconds.
 """
-STA_PLL, STA_UNSYNC, STA_NANO = 0x1, 0x40, 0x2000
+STA_PLL = 0x1
+STA_UNSYNC = 0x40
+STA_NANO = 0x2000
 
 PROBE = """
 import ctypes

@@ -7,7 +7,9 @@ from typing import Literal, NotRequired, TypedDict
 LEAF_STATES = ("current", "behind", "away")
 CLONED = "two machines use this identity"
 OVER_SHARE = "over its share of the disk"
-AWAY, BEHIND, NEVER_CONNECTED = "away", "behind", "no leaf has connected"
+AWAY = "away"
+BEHIND = "behind"
+NEVER_CONNECTED = "no leaf has connected"
 PUBLIC_PROBLEMS = (AWAY, BEHIND, NEVER_CONNECTED, CLONED, OVER_SHARE)
 """The problems of a site that any user may see, because their text cannot name a key."""
 CALM_MAX_S = 150.0

@@ -84,7 +84,9 @@ def _parse_calendar_time(text: str, now_ms: int) -> int:
     text = _with_colons(text)
     clock, zone = time(), None
     if has_clock := CLOCK.search(text):
-        clock, before, after = _clock_of(has_clock), text[: has_clock.start()], text[has_clock.end() :]
+        clock = _clock_of(has_clock)
+        before = text[: has_clock.start()]
+        after = text[has_clock.end() :]
         zone, after = _split_zone(after)
         text = f"{before} {after}"
     words = [word for word in re.split(r"[ ,]+", text) if word not in ("", "at")]
@@ -159,7 +161,9 @@ def _days_of(words: list[str], today: date) -> list[date]:
     if match := re.fullmatch(r"(\d{4})-(\d\d?)-(\d\d?)", text):
         return [date(*map(int, match.groups()))]
     if match := YEAR_LAST.fullmatch(text):
-        day, month, year = int(match[1]), int(match[3]), int(match[4])
+        day = int(match[1])
+        month = int(match[3])
+        year = int(match[4])
         if match[2] != "." and day != month and max(day, month) <= 12:
             readings = f"{date(year, day, month)} or {date(year, month, day)}"
             raise InvalidTime(f"has the day and the month in an unknown order; write the date as {readings}")

@@ -83,7 +83,9 @@ class ChunkMerger:
         session.has_skipped |= bool(chunk.skipped)
         # Adopting a cut that covers the skipped rows would keep an intact replica from supplying them.
         session.has_deferred |= chunk.skipped is SkippedRows.UNTRACEABLE and self._first_sync.is_new_replica
-        staged, rows_before, chunk_rows = len(turn.rows), session.rows, 0
+        staged = len(turn.rows)
+        rows_before = session.rows
+        chunk_rows = 0
         with self._store.snapshot():  # without a snapshot, each key lookup locks and unlocks the file
             for origin, entries in chunk.entries():
                 chunk_rows += len(entries)

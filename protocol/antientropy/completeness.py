@@ -50,9 +50,15 @@ class CompletenessTracker(Component):
         links: Mapping[LinkId, PeerLink],
         disk: DiskView,
     ) -> None:
-        self._behind_s, self._store, self._lost = config.behind_s, store, replica.lost_keys
-        self._first_sync, self._sync, self._cluster = first_sync, sync, cluster
-        self._links, self._disk, self._head_of = links, disk, replica.versions.checkpoints.head_of
+        self._behind_s = config.behind_s
+        self._store = store
+        self._lost = replica.lost_keys
+        self._first_sync = first_sync
+        self._sync = sync
+        self._cluster = cluster
+        self._links = links
+        self._disk = disk
+        self._head_of = replica.versions.checkpoints.head_of
         self._divergence, self._vanished = divergence, replica.lost_keys.vanished_rows
         self._completeness = replica.completeness
         self._started_s = inf

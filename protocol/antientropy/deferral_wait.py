@@ -25,7 +25,9 @@ class DeferralWait:
     """
 
     def __init__(self, config: Config, floors: Floors, write_gate: WriteGate) -> None:
-        self._first_pause_s, self._floors, self._write_gate = config.catch_up_s, floors, write_gate
+        self._first_pause_s = config.catch_up_s
+        self._floors = floors
+        self._write_gate = write_gate
         self._peer_floors: tuple[Floor, ...] = ()
         self._awaits_write_gate = False
         self._pause_s = self._first_pause_s

@@ -99,7 +99,9 @@ class HalfSyncs(Component):
         withholding: Callable[[], Withholding],
         readiness: Callable[[], SupplyReadiness],
     ) -> None:
-        self._config, self._replica, self._checkpoints = config, replica, replica.versions.checkpoints
+        self._config = config
+        self._replica = replica
+        self._checkpoints = replica.versions.checkpoints
         self._withholding, self._readiness = withholding, readiness
         self._stored = StoredState(HALF_SYNCS_META_KEY)
         self.marks = dict(StoredState.decode(store.get_meta(HALF_SYNCS_META_KEY), list[tuple[NodeId, Mark]]))

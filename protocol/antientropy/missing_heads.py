@@ -48,7 +48,10 @@ class MissingHeads(dict[Origin, AnnouncedHead]):
         peer_head: Callable[[NodeId, Origin], int],
     ) -> None:
         super().__init__()
-        self._config, self._versions, self._links, self._peer_head = config, versions, links, peer_head
+        self._config = config
+        self._versions = versions
+        self._links = links
+        self._peer_head = peer_head
 
     @property
     def deadline_s(self) -> float:

@@ -43,7 +43,10 @@ class PeerWatermarks(Component):
         sync: SyncReceiver,
         cluster: ClusterView,
     ) -> None:
-        self._replica, self._store, self._clock, self._sync = replica, store, clock, sync
+        self._replica = replica
+        self._store = store
+        self._clock = clock
+        self._sync = sync
         self._cluster = cluster
         self._interval_s = config.tombstone_age_s / CHECKS_PER_TOMBSTONE_AGE
         self._watermarks = self._load()

@@ -39,7 +39,10 @@ class GapMonitor(Component):
     def __init__(
         self, config: Config, replica: Replica, sync: SyncReceiver, links: Mapping[LinkId, PeerLink]
     ) -> None:
-        self._config, self._replica, self._sync, self._links = config, replica, sync, links
+        self._config = config
+        self._replica = replica
+        self._sync = sync
+        self._links = links
         self._due_s: dict[Origin, float] = {}
         """For each origin with entries beyond its head that have not been offered, when its gap is checked."""
         self._poll_at_s = 0.0

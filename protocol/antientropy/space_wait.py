@@ -17,7 +17,9 @@ class SpaceWait:
     """Puts off the pulls of a store that lacks space, and says when to repeat them."""
 
     def __init__(self, config: Config, disk: DiskView, missing_heads: MissingHeads) -> None:
-        self._config, self._disk, self._missing_heads = config, disk, missing_heads
+        self._config = config
+        self._disk = disk
+        self._missing_heads = missing_heads
         self._is_waiting = False
         self._failing_since_s = self._retry_at_s = inf
 

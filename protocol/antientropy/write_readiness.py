@@ -38,7 +38,9 @@ class Readiness:
     ) -> None:
         self._node, self._run = me
         self._is_witness, self._cluster = config.is_witness, cluster
-        self._write_gate, self._first_sync, self._sync = write_gate, first_sync, sync
+        self._write_gate = write_gate
+        self._first_sync = first_sync
+        self._sync = sync
 
     def may_write(self, turn: Turn) -> bool:
         """Return whether this node may assign sequence numbers to new entries."""

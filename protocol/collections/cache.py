@@ -145,7 +145,9 @@ class CollectionCache(Component):
     def __init__(self, reader: CollectionReader, replica: Replica) -> None:
         self._reader, self._replica = reader, replica
         self._pool = pool = replica.memory.pool(ViewPool, self._release)
-        self._views, self._absent, self._serials = pool.views, pool.absent, pool.serials
+        self._views = pool.views
+        self._absent = pool.absent
+        self._serials = pool.serials
         self.bytes_max = COLLECTION_CACHE_BYTES_MAX
         self._small_bytes_max = replica.memory.node.sizes.collections_bytes
 
@@ -252,8 +254,12 @@ class CollectionCache(Component):
             view.ttl_row = self._reader.ttl_row(view.prefix, floor)
         bounds = bounds_of(floor, view.ttl_row, time_ms)
         if bounds.effective_floor != view.effective_floor:
-            view.index, view.probed_ms, view.retry_ms = None, NEVER_MS, 0
-        view.entry, view.is_packed, view.floor = entry, False, floor
+            view.index = None
+            view.probed_ms = NEVER_MS
+            view.retry_ms = 0
+        view.entry = entry
+        view.is_packed = False
+        view.floor = floor
         view.effective_floor, view.deadline_ms = bounds.effective_floor, bounds.deadline_ms
         if time_ms < view.probed_ms or (view.kind is not None and not _has_witness(view, time_ms)):
             self._probe(view, time_ms)
@@ -270,7 +276,10 @@ class CollectionCache(Component):
             view.index, view.cursor = MemberIndex(kind), None
             for member in members:
                 view.index.put(name_hash(member.name), member)
-            view.entry, view.is_packed, view.floor, view.effective_floor = entry, True, 0, 0
+            view.entry = entry
+            view.is_packed = True
+            view.floor = 0
+            view.effective_floor = 0
         view.index.expire(time_ms)
         view.kind = kind if view.index.by_hash else None
 
@@ -280,7 +289,9 @@ class CollectionCache(Component):
         kind = row_kind(rows[0].key) if rows else None
         if kind is not view.kind:
             view.index, view.retry_ms = None, 0
-        view.kind, view.probed_ms, view.latest = kind, time_ms, None
+        view.kind = kind
+        view.probed_ms = time_ms
+        view.latest = None
 
     def _load_slice(self, view: CachedView, time_ms: int, rows_max: int | None) -> None:
         """Load the next batch of stored rows into the view's index.
@@ -295,7 +306,9 @@ class CollectionCache(Component):
             for row in self._reader.staged_rows(view.prefix).values():
                 if row.key.startswith(group) and written_of(row) > view.effective_floor:
                     _add_to_index(index, row)
-        cursor, view.cursor, view.loading_ms = view.cursor or b"", None, time_ms
+        cursor = view.cursor or b""
+        view.cursor = None
+        view.loading_ms = time_ms
         slice_bytes = index.size_bytes + SCAN_BYTES_MAX
         for loaded, row in enumerate(self._reader.stored_rows([group], cursor, POSITION_MAX, 0)):
             position = position_of(row)
@@ -335,7 +348,10 @@ class CollectionCache(Component):
             if view.index is not None and kind is view.kind:
                 view.index.remove(key[GROUP_BYTES:])
         elif view.kind is None or kind < view.kind:
-            view.kind, view.witnesses, view.index, view.retry_ms = kind, {key: row.expires_ms}, None, 0
+            view.kind = kind
+            view.witnesses = {key: row.expires_ms}
+            view.index = None
+            view.retry_ms = 0
             view.latest = None
         elif kind is view.kind:
             view.valid_until_ms = min(valid_until_ms, row.expires_ms or NEVER_MS)

@@ -72,7 +72,10 @@ class RepairQueue(Component, DataTypeRepair):
         time: ClusterTime,
         readiness: Readiness,
     ) -> None:
-        self._replica, self._store, self._reader, self._gate = replica, store, reader, gate
+        self._replica = replica
+        self._store = store
+        self._reader = reader
+        self._gate = gate
         self._sweeper = sweeper
         self._time = time
         self._readiness = readiness
@@ -342,7 +345,9 @@ class RepairScan:
     interval_ages = 0.05
 
     def __init__(self, store: Store, queue: RepairQueue, gate: FormatGate, age_s: float) -> None:
-        self._store, self._queue, self._gate = store, queue, gate
+        self._store = store
+        self._queue = queue
+        self._gate = gate
         self._interval_s = SCAN_INTERVAL_AGES * age_s
         self._after: FullKey | None = None
         self._due_s = 0.0

@@ -47,7 +47,10 @@ class MajorityWatermark(Component):
         age_s: float,
         gate: FormatGate,
     ) -> None:
-        self._replica, self._sync, self._cluster, self._time = replica, sync, cluster, time
+        self._replica = replica
+        self._sync = sync
+        self._cluster = cluster
+        self._time = time
         self._interval_s, self._gate = age_s / SAMPLES_PER_AGE, gate
         self._samples: dict[NodeId, tuple[float, int, dict[Origin, int]]] = {}
         """The pending sample of each connected peer: (when to check it, heartbeat time, version vector)."""

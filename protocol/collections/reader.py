@@ -66,7 +66,9 @@ class CollectionReader:
     """Reads collection rows without caching. If `include_staged` is false, it reads only committed entries."""
 
     def __init__(self, store: Store, replica: Replica, *, include_staged: bool = True) -> None:
-        self._store, self._replica, self._include_staged = store, replica, include_staged
+        self._store = store
+        self._replica = replica
+        self._include_staged = include_staged
 
     def entry(self, full_key: FullKey) -> Entry | None:
         """Return the current entry of a key or row, which may be a tombstone."""

@@ -47,7 +47,9 @@ class CollectionSweeper:
         majority: MajorityWatermark,
         value_purger: ExpiredValuePurger,
     ) -> None:
-        self._replica, self._reader, self._writer = replica, reader, writer
+        self._replica = replica
+        self._reader = reader
+        self._writer = writer
         self._store = store
         self._time = time
         self._majority = majority
@@ -65,7 +67,9 @@ class CollectionSweeper:
 
         Return the collection's expiry time if it has to be finalized later, otherwise 0.
         """
-        reader, prefix, time_ms = self._reader, prefix_of(full_key), self._time.time_ms(turn.now)
+        reader = self._reader
+        prefix = prefix_of(full_key)
+        time_ms = self._time.time_ms(turn.now)
         entry = reader.entry(full_key)
         if entry is not None and self._replica.retractions.is_retracted(entry):
             return 0  # the floor is unknown until the author replaces the retracted entry

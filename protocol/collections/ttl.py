@@ -38,7 +38,9 @@ class TtlWriter:
     """Stages the TTL rows of collections. `CollectionWriter` validates commands and updates headers."""
 
     def __init__(self, replica: Replica, clock: HybridClock, cache: CollectionCache) -> None:
-        self._replica, self._clock, self._cache = replica, clock, cache
+        self._replica = replica
+        self._clock = clock
+        self._cache = cache
 
     def set(self, turn: Turn, key: bytes, view: CachedView, deadline_ms: int) -> None:
         """Set the expiry time of a non-empty collection, or remove its TTL if `deadline_ms` is 0."""

@@ -42,7 +42,10 @@ class SupersededHeaders(DataTypeRepair):
         gate: FormatGate,
         readiness: Readiness,
     ) -> None:
-        self._replica, self._reader, self._writer, self._gate = replica, reader, writer, gate
+        self._replica = replica
+        self._reader = reader
+        self._writer = writer
+        self._gate = gate
         self._readiness = readiness
         self._tombstones: list[tuple[Entry, Entry | None]] = []
         """The old tombstones that won in this turn, each with the incoming header that lost against it.

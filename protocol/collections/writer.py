@@ -109,7 +109,9 @@ class CollectionWriter(Component):
         gate: FormatGate,
         counter_reset: CounterReset,
     ) -> None:
-        self._replica, self._keyspaces, self._clock = replica, keyspaces, clock
+        self._replica = replica
+        self._keyspaces = keyspaces
+        self._clock = clock
         self._reader = reader
         self._cache = cache
         self._gate = gate
@@ -262,7 +264,9 @@ class CollectionWriter(Component):
             self._ttl.clear(turn, view)
         if view.floor > self._clock.last:
             self._clock.try_observe(view.floor, turn.now)
-        deadline_ms, timestamp, added = view.deadline_ms if view.kind is not None else 0, 0, 0
+        deadline_ms = view.deadline_ms if view.kind is not None else 0
+        timestamp = 0
+        added = 0
         if view.kind is None and adds:
             self._gate.switch(turn)
         if isinstance(write, WriteMembers):
@@ -293,7 +297,9 @@ class CollectionWriter(Component):
 
     def _write_members(self, turn: Turn, view: CachedView, write: WriteMembers) -> tuple[int, int]:
         """Stage the member rows of a command under one new timestamp. Return it, and the number of new members."""
-        replica, time_ms, added = self._replica, self._clock.time.time_ms(turn.now), 0
+        replica = self._replica
+        time_ms = self._clock.time.time_ms(turn.now)
+        added = 0
         read = replica.newest_intact if write.counts_new else replica.newest
         changes, current_rows = {}, {}
         for change in replica.progress.track(write.changes):

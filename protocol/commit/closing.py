@@ -49,13 +49,14 @@ class Closing:
         records: TxnRecords,
         apply_values: Callable[[Turn, int, Values], None],
     ) -> None:
-        self._config, self._clock, self._store, self._voter_config = (
-            config,
-            clock,
-            committed_store,
-            voter_config,
-        )
-        self._outbox, self._timers, self._records, self._apply_values = outbox, timers, records, apply_values
+        self._config = config
+        self._clock = clock
+        self._store = committed_store
+        self._voter_config = voter_config
+        self._outbox = outbox
+        self._timers = timers
+        self._records = records
+        self._apply_values = apply_values
         self._rounds: dict[int, Round] = {}
 
     def begin(self, turn: Turn, keyspace: int, timestamp: int) -> None:

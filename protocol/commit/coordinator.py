@@ -84,9 +84,17 @@ class Coordinator:
         flush_outcomes: Callable[[], None],
         on_decided: Callable[[Turn, Attempt, bool], None],
     ) -> None:
-        self._config, self._run, self._clock, self._committed_store = config, run, clock, committed_store
-        self._voter_config, self._outbox, self._timers, self._reads = voter_config, outbox, timers, reads
-        self._rng, self._is_peer_reachable, self._recover = rng, is_peer_reachable, recover
+        self._config = config
+        self._run = run
+        self._clock = clock
+        self._committed_store = committed_store
+        self._voter_config = voter_config
+        self._outbox = outbox
+        self._timers = timers
+        self._reads = reads
+        self._rng = rng
+        self._is_peer_reachable = is_peer_reachable
+        self._recover = recover
         self._flush_outcomes, self._on_decided = flush_outcomes, on_decided
         self._counter = 0
         self._slow_voters = SlowVoters()

@@ -45,7 +45,9 @@ class ActiveTask:
     """A transaction request in progress at the coordinator. It may take several commit attempts."""
 
     def __init__(self, task: TxnTask, deadline_s: float) -> None:
-        self.task, self.full_keys, self.deadline_s = task, task.full_keys, deadline_s
+        self.task = task
+        self.full_keys = task.full_keys
+        self.deadline_s = deadline_s
         self.is_answered = False
         self.has_waited = False
         """Whether this task had to queue behind other local tasks that use the same keys."""
@@ -74,8 +76,13 @@ class Attempt:
         vote_counts: list[VoteCount],
         started_s: float,
     ) -> None:
-        self.batch, self.task, self.full_keys, self.header = batch, task, task.full_keys, header
-        self.participants, self.vote_counts, self.started_s = participants, vote_counts, started_s
+        self.batch = batch
+        self.task = task
+        self.full_keys = task.full_keys
+        self.header = header
+        self.participants = participants
+        self.vote_counts = vote_counts
+        self.started_s = started_s
 
     @property
     def outcome(self) -> bool | None:

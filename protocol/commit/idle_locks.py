@@ -43,7 +43,10 @@ class IdleLockSweeper:
         voted: VotedTombstones,
         transact: Callable[[Turn, TxnTask], None],
     ) -> None:
-        self._config, self._replica, self._store, self._cluster = config, replica, store, cluster
+        self._config = config
+        self._replica = replica
+        self._store = store
+        self._cluster = cluster
         self._voted, self._transact = voted, transact
         self._after: bytes | None = None
         self._is_deleting = False

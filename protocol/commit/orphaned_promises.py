@@ -35,7 +35,9 @@ class OrphanedPromises:
     def __init__(
         self, voter_config: VoterConfig, outbox: StepOutbox, on_orphaned: Callable[[Turn, TxnId], None]
     ) -> None:
-        self._voter_config, self._outbox, self._on_orphaned = voter_config, outbox, on_orphaned
+        self._voter_config = voter_config
+        self._outbox = outbox
+        self._on_orphaned = on_orphaned
         self._waiting: dict[TxnId, set[tuple[int, NodeId]]] = {}
         """For each queried transaction, the (group index, voter) pairs that have not yet reported having no vote."""
         self._previous_txids: set[TxnId] = set()

@@ -48,7 +48,9 @@ class StepOutbox:
     def __init__(
         self, me: NodeId, link_to: Callable[[NodeId], LinkId | None], rtt_ms: Callable[[NodeId], float | None]
     ) -> None:
-        self.me, self._link_to, self._rtt_ms = me, link_to, rtt_ms
+        self.me = me
+        self._link_to = link_to
+        self._rtt_ms = rtt_ms
         self._ready: AddressedSteps = []
         self._needs_durability: AddressedSteps = []
         self._awaiting_disk: DurabilityQueue[tuple[NodeId, Step]] = DurabilityQueue()

@@ -60,7 +60,10 @@ class OutcomeDelivery:
     def __init__(
         self, config: Config, outbox: StepOutbox, timers: Timers, has_run_ended: Callable[[TxnId], bool]
     ) -> None:
-        self._config, self._outbox, self._timers, self._has_run_ended = config, outbox, timers, has_run_ended
+        self._config = config
+        self._outbox = outbox
+        self._timers = timers
+        self._has_run_ended = has_run_ended
         self._pending: OrderedDict[TxnId, PendingOutcome] = OrderedDict()
         self._delayed: list[TxnId] = []
         self._delayed_until_s = 0.0

@@ -48,7 +48,9 @@ class TxnRecords(Mapping[TxnId, TxnRecord]):
         self._deletion_delay_s = config.record_deletion_delay_s
         self._retries_ms = min(REQUESTS_KEPT_MS, max(TXNS_FINISHED_KEPT_MS, 1000 * config.tombstone_age_s))
         """How long a commit is kept to detect retries. It is shortened together with the age of tombstones."""
-        self._clock, self._outbox, self._rank = clock, outbox, rank
+        self._clock = clock
+        self._outbox = outbox
+        self._rank = rank
         self._records: dict[TxnId, TxnRecord] = {}
         self._in_doubt: dict[TxnId, TxnRecord] = {}
         """The records without an outcome. They are few, whereas a busy voter keeps many to detect retries."""

@@ -70,7 +70,10 @@ class TxnRecovery:
     """One Paxos round in this node's recovery of a stuck transaction, with a proposal per voter group."""
 
     def __init__(self, header: TxnHeader, round: int, ballot: int, proposals: list[Proposal]) -> None:
-        self.header, self.round, self.ballot, self.proposals = header, round, ballot, proposals
+        self.header = header
+        self.round = round
+        self.ballot = ballot
+        self.proposals = proposals
         self.is_ballot_safe = False
         """Whether this node cannot have used `ballot` before a restart.
 
@@ -102,8 +105,13 @@ class TxnRecoveries:
         promised_ballot: Callable[[TxnId], int],
         on_decided: Callable[[Turn, TxnHeader, bool], None],
     ) -> None:
-        self._config, self._voter_config, self._outbox, self._timers = config, voter_config, outbox, timers
-        self._rng, self._promised_ballot, self._on_decided = rng, promised_ballot, on_decided
+        self._config = config
+        self._voter_config = voter_config
+        self._outbox = outbox
+        self._timers = timers
+        self._rng = rng
+        self._promised_ballot = promised_ballot
+        self._on_decided = on_decided
         self._running: dict[TxnId, TxnRecovery] = {}
 
     def __len__(self) -> int:

@@ -99,7 +99,9 @@ class Transactions(Component):
         self._keyspaces = keyspaces
         self._route_to_primary = route_to_primary
         me = replica.origin[0]
-        self._config, self._identity, self._me = config, identity, me
+        self._config = config
+        self._identity = identity
+        self._me = me
         self._replica = replica
         self._write_gate = write_gate
         self._membership = membership

@@ -35,7 +35,9 @@ class StatusQueries:
     """Runs transaction status queries for local clients, and responds to the queries of other nodes."""
 
     def __init__(self, outbox: StepOutbox, timers: Timers, states: StateLookup) -> None:
-        self._outbox, self._timers, self._states = outbox, timers, states
+        self._outbox = outbox
+        self._timers = timers
+        self._states = states
         self._last_query_id = 0
         self._running: dict[int, StatusQuery] = {}
 

@@ -38,7 +38,10 @@ class Quota:
     """
 
     def __init__(self, node: NodeMemory, name: str, limit: int, measure: Callable[[], int]) -> None:
-        self._node, self._name, self._limit, self.measure = node, name, limit, measure
+        self._node = node
+        self._name = name
+        self._limit = limit
+        self.measure = measure
         self._reported = 0
 
     def has_room(self) -> bool:

@@ -38,7 +38,9 @@ class WriteBatcher:
             self._waiting.append(Stage(turn.commit_number, tuple(turn.rows), more_follows, only_removes))
         if not (turn.is_urgent or turn.after_commit or turn.now.mono_s >= self.deadline_s):
             return []
-        due, self._waiting, self.deadline_s = self._waiting, [], inf
+        due = self._waiting
+        self._waiting = []
+        self.deadline_s = inf
         return due
 
     def on_commit_failed(self) -> None:

@@ -170,8 +170,12 @@ class TombstonePurger:
         sharers: Callable[[], Iterable[TombstonePurger]],
     ) -> None:
         self._without_needed = without_needed
-        self._config, self._replica, self._keyspaces = config, replica, replica.keyspaces
-        self._store, self._voted, self._delete_counter_rows = store, voted, delete_counter_rows
+        self._config = config
+        self._replica = replica
+        self._keyspaces = replica.keyspaces
+        self._store = store
+        self._voted = voted
+        self._delete_counter_rows = delete_counter_rows
         self._sharers = sharers
         self._retained: dict[int, int] = {}
         """For each keyspace, how many tombstones the latest pass has found to retain."""
@@ -211,7 +215,9 @@ class TombstonePurger:
     def _next_keyspace(self) -> bool:
         keyspace = self._store.next_tombstone_keyspace(self._keyspace)
         self._keyspace = SYSTEM_KEYSPACE if keyspace is None else keyspace
-        self._from_ms, self._until_ms, self._to_skip = 0, -1, None
+        self._from_ms = 0
+        self._until_ms = -1
+        self._to_skip = None
         if keyspace is None:
             return False
         is_lww = keyspace in (COUNTERS_KEYSPACE, MEMBERS_KEYSPACE) or self._keyspaces.is_lww(keyspace)
@@ -228,7 +234,9 @@ class TombstonePurger:
 
     def _skip_newest(self, to_skip: int, cutoff_ms: int) -> bool:
         """Skip a batch of the newest tombstones, which are retained. Return whether all are skipped."""
-        store, keyspace, until_ms = self._store, self._keyspace, self._until_ms
+        store = self._store
+        keyspace = self._keyspace
+        until_ms = self._until_ms
         last_ms = store.nth_newest_tombstone_ms(keyspace, until_ms, min(to_skip, TOMBSTONES_SCANNED_MAX))
         if last_ms is not None and to_skip > TOMBSTONES_SCANNED_MAX:
             to_skip -= store.count_tombstones(keyspace, last_ms, until_ms)

@@ -39,7 +39,10 @@ class Scrubber(Component):
     """
 
     def __init__(self, replica: Replica, store: Store, time: ClusterTime, tombstone_age_s: float) -> None:
-        self._replica, self._digests, self._store, self._time = replica, replica.digests, store, time
+        self._replica = replica
+        self._digests = replica.digests
+        self._store = store
+        self._time = time
         self._step_ms = int(1000 * min(ROW_DIGEST_STEP_S, tombstone_age_s / 2))
         if self._digests.has_row_digest:
             self._reset_digest_history()

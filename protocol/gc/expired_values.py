@@ -41,7 +41,9 @@ class ExpiredValuePurger(Component):
         now: Instant,
         cluster: ClusterView,
     ) -> None:
-        self._replica, self._store, self._time = replica, store, time
+        self._replica = replica
+        self._store = store
+        self._time = time
         self._cluster = cluster
         self._started_s = now.mono_s
         self._durable_ms = replica.values_purged_ms

@@ -63,7 +63,9 @@ class VectorCompactor(Component):
         cluster: ClusterView,
         readiness: Readiness,
     ) -> None:
-        self._config, self._replica, self._rng = config, replica, rng
+        self._config = config
+        self._replica = replica
+        self._rng = rng
         self._cluster = cluster
         self._readiness = readiness
         self._outdated_links: dict[LinkId, None] = {}

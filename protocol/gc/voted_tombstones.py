@@ -34,8 +34,12 @@ class VotedTombstones:
         peer_heads: PeerVectors,
         raise_floor: Callable[[Turn, int, int], None],
     ) -> None:
-        self._is_witness, self._replica, self._cluster = config.is_witness, replica, cluster
-        self._time, self._peer_heads, self._raise_floor = time, peer_heads, raise_floor
+        self._is_witness = config.is_witness
+        self._replica = replica
+        self._cluster = cluster
+        self._time = time
+        self._peer_heads = peer_heads
+        self._raise_floor = raise_floor
 
     def applies_to(self, keyspace: int) -> bool:
         return self._replica.keyspaces.has_voters(keyspace) and not self._cluster.replicas_below(FLOORS_SINCE)

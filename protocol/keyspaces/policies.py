@@ -7,7 +7,11 @@ import msgspec
 from ..expiry_encoding import versioned_expiry
 from ..versions import PRIMARIES_SINCE, SIBLINGS_SINCE
 
-LWW, COORDINATED, FWW, MANUAL, PRIMARY = "lww", "coordinated", "fww", "manual", "primary"
+LWW = "lww"
+COORDINATED = "coordinated"
+FWW = "fww"
+MANUAL = "manual"
+PRIMARY = "primary"
 
 
 class Policy(msgspec.Struct, frozen=True):

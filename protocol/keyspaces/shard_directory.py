@@ -19,8 +19,12 @@ from ..types import NodeId
 from .placement import Placement
 
 # Together with a keyspace id, none of these has the length of a key in epochs.py.
-ASSIGNMENT_PREFIX, FOUNDERS_PREFIX, HOLDINGS_PREFIX = b"\0assign", b"\0founded", b"\0holds"
-NAME_PREFIX, PLACEMENT_PREFIX, PURGED_PREFIX = b"\0named", b"\0placed", b"\0purged"
+ASSIGNMENT_PREFIX = b"\0assign"
+FOUNDERS_PREFIX = b"\0founded"
+HOLDINGS_PREFIX = b"\0holds"
+NAME_PREFIX = b"\0named"
+PLACEMENT_PREFIX = b"\0placed"
+PURGED_PREFIX = b"\0purged"
 
 T = TypeVar("T")
 Indexes = Annotated[list[int], msgspec.Meta(max_length=SHARD_REPLICAS_MAX)]

@@ -59,7 +59,9 @@ class ChangePool:
         self.sizes[feed, feed.next_index - 1] = size
         self.used_bytes += size
         if now is not self._turn_at:
-            self._turn_at, self._turn_bytes, self._turn_row_bytes = now, 0, 0
+            self._turn_at = now
+            self._turn_bytes = 0
+            self._turn_row_bytes = 0
         self._turn_bytes += size
         self._turn_row_bytes += rows
         if self._turn_row_bytes <= CHANGES_KEPT_BYTES_MAX:

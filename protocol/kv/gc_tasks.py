@@ -32,7 +32,9 @@ class StrayCounterRowsTask:
     interval_ages = 6.0
 
     def __init__(self, replica: Replica, store: Store, counter_reset: CounterReset) -> None:
-        self._replica, self._store, self._counter_reset = replica, store, counter_reset
+        self._replica = replica
+        self._store = store
+        self._counter_reset = counter_reset
         self._after: bytes | None = None
         self._scanned_state: object = None
         """The version vector and GC horizons at the start of the last scan. Scans are skipped until they change."""

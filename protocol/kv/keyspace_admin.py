@@ -83,7 +83,10 @@ class KeyspaceAdmin(Component):
         create_sharded: Callable[[Turn, CreateKeyspace, KeyspaceDefinition], None],
     ) -> None:
         self._keyspaces = keyspaces
-        self._replica, self._write_gate, self._time, self._store = replica, write_gate, time, store
+        self._replica = replica
+        self._write_gate = write_gate
+        self._time = time
+        self._store = store
         self._cluster = cluster
         self._key_writer, self._create_sharded = key_writer, create_sharded
         self._drop_at_s = inf

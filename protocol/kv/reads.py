@@ -416,7 +416,10 @@ def read_page(
     limit = max(1, min(limit, SCAN_ITEMS_MAX))
     items: list[Entry] = []
     corrupt: list[bytes] = []
-    last, size, corrupt_count, scanned = b"", 0, 0, 0
+    last = b""
+    size = 0
+    corrupt_count = 0
+    scanned = 0
     for entry in store.scan_present(keyspace, prefix, after, time_ms, corrupt):
         if scanned >= scanned_max:
             return ScanPage(items, last, corrupt[:corrupt_count])

@@ -106,7 +106,9 @@ class StartupQueue(Component):
         disk: DiskView,
     ) -> None:
         self._compactor, self._disk = compactor, disk
-        self._write_gate, self._first_sync, self._keyspaces = write_gate, first_sync, keyspaces
+        self._write_gate = write_gate
+        self._first_sync = first_sync
+        self._keyspaces = keyspaces
         self._waiting: deque[tuple[InputHandler, GatedRequest]] = deque()
         self._retractions = replica.retractions
         self._quota = replica.memory.quota("waiting writes", WRITES_WAITING_MAX, lambda: len(self._waiting))

@@ -133,7 +133,9 @@ class Watcher:
         *,
         list_existing: bool = True,
     ) -> None:
-        self._feed, self.keyspace, self.prefix = feed, keyspace, prefix
+        self._feed = feed
+        self.keyspace = keyspace
+        self.prefix = prefix
         self._replica = feed.replica
         self._store = feed.store
         self._checkpoints = feed.replica.versions.checkpoints
@@ -171,7 +173,9 @@ class Watcher:
         """Reactivate an idle watcher at `feed_index`. The changes that it skips must not affect its keys."""
         assert self._feed_index is not None
         self._feed.active[self] = None
-        has_skipped, since, self._feed_index = self._feed_index < feed_index, self._feed_index, feed_index
+        has_skipped = self._feed_index < feed_index
+        since = self._feed_index
+        self._feed_index = feed_index
         if has_skipped:
             moved, swept_ms, live_runs = self._feed.idle.skipped_since(since)
             heads = self.cursor.heads | moved
@@ -390,7 +394,10 @@ class Watcher:
             return WatchBatch(
                 changes, self._cursor_after(changes, live_runs=catch_up.live_runs), None, catch_up
             )
-        read_seqs, changes, scanned, size = dict(catch_up.read_seqs), [], 0, 0
+        read_seqs = dict(catch_up.read_seqs)
+        changes = []
+        scanned = 0
+        size = 0
         owners = RowOwners(self._renderer.committed_reader, swept_ms)
         for origin, cursor_head, max_seq in self._unread_ranges():
             head = max(cursor_head, read_seqs.get(origin, 0))

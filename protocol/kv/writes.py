@@ -121,7 +121,10 @@ class KeyWriter(Component):
         self._cluster = cluster
         self._sibling_writes = sibling_writes
         self._ephemeral_keys = ephemeral_keys
-        self._replica, self._sync, self._time, self._coordinate = replica, sync, time, coordinate
+        self._replica = replica
+        self._sync = sync
+        self._time = time
+        self._coordinate = coordinate
         self.idempotency_cache = IdempotencyCache(store.records(REQUEST_RECORD), replica.memory)
         self._waiting: list[AckWaiter] = []
 

@@ -41,7 +41,9 @@ class ClientTickets:
         revocations: Revocations,
         readiness: Readiness,
     ) -> None:
-        self._replica, self._store, self._revocations = replica, store, revocations
+        self._replica = replica
+        self._store = store
+        self._revocations = revocations
         self._readiness = readiness
 
     def may_write(self, turn: Turn) -> bool:

@@ -42,7 +42,9 @@ class Drain(Component):
     def __init__(
         self, replica: Replica, sync: SyncReceiver, membership: Membership, participant: DrainParticipant
     ) -> None:
-        self._replica, self._sync, self._membership = replica, sync, membership
+        self._replica = replica
+        self._sync = sync
+        self._membership = membership
         self._written_at_start = (replica.origin, replica.versions.own_head)
         self._participant = participant
         self._leave: Leave | None = None

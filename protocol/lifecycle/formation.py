@@ -46,8 +46,12 @@ class ClusterFormation(Component):
         sync: SyncReceiver,
         links: Mapping[LinkId, PeerLink],
     ) -> None:
-        self._config, self._membership, self._known_peers = config, membership, known_peers
-        self._first_sync, self._sync, self._links = first_sync, sync, links
+        self._config = config
+        self._membership = membership
+        self._known_peers = known_peers
+        self._first_sync = first_sync
+        self._sync = sync
+        self._links = links
         self._table_digests: dict[LinkId, bytes] = {}
         """The digest of the member list in the last heartbeat on each link, recorded while this node is forming."""
         self.has_formed_cluster = False

@@ -50,7 +50,9 @@ class KnownPeers(Component):
         membership: Membership,
     ) -> None:
         self._store = store
-        self._replica, self._first_sync, self._membership = replica, first_sync, membership
+        self._replica = replica
+        self._first_sync = first_sync
+        self._membership = membership
         self._resolved: set[str] = set()
         """The addresses that are dialed only because a seed's name resolves to them. They are not stored."""
         self._aliases: dict[str, NodeId] = {}

@@ -63,7 +63,9 @@ class CredentialLifetimes(Component):
         tickets: Callable[[int], dict[Validity, int]],
         now: Instant,
     ) -> None:
-        self._replica, self._store, self._time = replica, store, time
+        self._replica = replica
+        self._store = store
+        self._time = time
         self._readiness, self._tickets = readiness, tickets
         self._directory = replica.keyspaces.users
         self._uptime_base_ms = int.from_bytes(store.get_meta(UPTIME_META_KEY) or b"") - int(now.mono_s * 1000)

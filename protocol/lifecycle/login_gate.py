@@ -30,7 +30,9 @@ class LoginGate(Component):
     """
 
     def __init__(self, keyspaces: Keyspaces, first_sync: FirstSync, write_gate: WriteGate) -> None:
-        self._keyspaces, self._first_sync, self._write_gate = keyspaces, first_sync, write_gate
+        self._keyspaces = keyspaces
+        self._first_sync = first_sync
+        self._write_gate = write_gate
         self._is_starting = False
 
     @property

@@ -67,7 +67,10 @@ class NodeTickets:
     """Reads and writes the replicated tickets of nodes."""
 
     def __init__(self, keys: Keys, replica: Replica, store: Store, revocations: Revocations) -> None:
-        self._keys, self._replica, self._store, self._revocations = keys, replica, store, revocations
+        self._keys = keys
+        self._replica = replica
+        self._store = store
+        self._revocations = revocations
 
     def find(self, ticket_id: bytes) -> SharedTicketRow | None:
         """Return a ticket with its uses, earliest first, or None if it is missing or has no valid issuer."""

@@ -121,9 +121,17 @@ class MemberRemoval(Component):
         links: dict[LinkId, PeerLink],
         close_counts: Counter[CloseReason],
     ) -> None:
-        self._keys, self._run, self._links, self._close_counts = keys, run, links, close_counts
-        self._membership, self._revocations, self._invitations = membership, revocations, invitations
-        self._bans, self._keyspaces, self._time, self._sync = bans, keyspaces, time, sync
+        self._keys = keys
+        self._run = run
+        self._links = links
+        self._close_counts = close_counts
+        self._membership = membership
+        self._revocations = revocations
+        self._invitations = invitations
+        self._bans = bans
+        self._keyspaces = keyspaces
+        self._time = time
+        self._sync = sync
         self._roster = roster
         self._last_scan_s = self._last_refute_s = -inf
         self._forgotten_incarnation = -1

@@ -122,8 +122,13 @@ class Roster(Component):
         stored: Mapping[bytes, bytes],
         now: Instant,
     ) -> None:
-        self._config, self._me, self._time, self._disk = config, me, time, disk
-        self._membership, self._table, self._revocations = membership, membership.table, revocations
+        self._config = config
+        self._me = me
+        self._time = time
+        self._disk = disk
+        self._membership = membership
+        self._table = membership.table
+        self._revocations = revocations
         row = stored.get(CHECKPOINT_KEY)
         self._clocks = Checkpoint() if row is None else msgspec.msgpack.decode(row, type=Checkpoint)
         self._stored: dict[NodeId, RosterEntry | None] = {}
@@ -354,11 +359,9 @@ class Roster(Component):
     def _take_back_time_alone(self, now: Instant) -> None:
         """Set observed time back to when this node last heard a member, and end the absences that began since."""
         if (alone_from_s := self._clocks.alone_from_s) is not None:
-            self._clocks.observed_s, self._clocks.alone_from_s, self._resumed_s = (
-                alone_from_s,
-                None,
-                now.mono_s,
-            )
+            self._clocks.observed_s = alone_from_s
+            self._clocks.alone_from_s = None
+            self._resumed_s = now.mono_s
             for node, entry in self._entries.items():
                 if entry.away_from_s is not None and entry.away_from_s >= alone_from_s:
                     self._entries[node] = replace(entry, away_from_s=None)

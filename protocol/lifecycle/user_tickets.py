@@ -38,8 +38,12 @@ class UserTickets:
         writer: AccessWriter,
         revocations: Revocations,
     ) -> None:
-        self._node_name, self._replica, self._keyspaces = node_name, replica, keyspaces
-        self._directory, self._writer, self._revocations = keyspaces.users, writer, revocations
+        self._node_name = node_name
+        self._replica = replica
+        self._keyspaces = keyspaces
+        self._directory = keyspaces.users
+        self._writer = writer
+        self._revocations = revocations
 
     @property
     def is_complete(self) -> bool:

@@ -49,7 +49,10 @@ class AccessWriter(Component):
     def __init__(
         self, replica: Replica, keyspaces: Keyspaces, readiness: Readiness, time: ClusterTime
     ) -> None:
-        self._replica, self._keyspaces, self._readiness, self._time = replica, keyspaces, readiness, time
+        self._replica = replica
+        self._keyspaces = keyspaces
+        self._readiness = readiness
+        self._time = time
         self._directory = keyspaces.users
         self._waiting: deque[ChangeAccess] = deque()
         self.staged: dict[bytes, AccessRow] = {}

@@ -78,7 +78,10 @@ class CloneGuard(Component):
         membership: Membership,
         links: Mapping[LinkId, PeerLink],
     ) -> None:
-        self._config, self._keys, self._run, self._registry = config, keys, run, registry
+        self._config = config
+        self._keys = keys
+        self._run = run
+        self._registry = registry
         self._membership, self._links = membership, links
         self._contests: dict[NodeId, Contest] = {}
         self._own_rival_s = -inf

@@ -77,7 +77,9 @@ class LinkManager:
     def _redial_later(self, turn: Turn, event: LinkUp) -> None:
         """Schedule another dial to a rejected peer, because its own dials may not reach this node."""
         if event.dialled is not None:
-            membership, peer, now_s = self._components.membership, event.established.peer, turn.now.mono_s
+            membership = self._components.membership
+            peer = event.established.peer
+            now_s = turn.now.mono_s
             pause_s = membership.dialer.redial_pause_s(membership.table.find(peer), now_s, is_rejected=True)
             membership.dialer.schedule_redial(
                 peer, now_s, self._components.config.redial_max_s, pause_s=pause_s

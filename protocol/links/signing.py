@@ -33,7 +33,9 @@ class MessageSigner:
     ) -> None:
         self._version_of = version_of
         self._node, self._run = keys.node_id, run
-        self._registry, self._clock, self._gossip = registry, clock, gossip
+        self._registry = registry
+        self._clock = clock
+        self._gossip = gossip
         self._envelope_signer = EnvelopeSigner(keys, registry, run)
         self._link_seq = 0
 

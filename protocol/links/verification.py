@@ -41,7 +41,10 @@ class EnvelopeVerifier:
         membership: Membership,
         gossip: Gossip,
     ) -> None:
-        self._config, self._keys, self._run, self._registry = config, keys, run, registry
+        self._config = config
+        self._keys = keys
+        self._run = run
+        self._registry = registry
         self._membership, self._gossip = membership, gossip
         self._record_quotas: dict[NodeId, tuple[float, float]] = {}
         """A token bucket for each author of membership records: (arrival time of its last record, bytes left at

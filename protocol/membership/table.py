@@ -92,7 +92,9 @@ class Member(msgspec.Struct):
         return False if self.failed_probes >= FAILED_PROBES_MIN else None
 
     def enter_state(self, state: MemberState, now: Instant) -> None:
-        self.state, self.since_ms, self.since_s = state, now.wall_ms, now.mono_s
+        self.state = state
+        self.since_ms = now.wall_ms
+        self.since_s = now.mono_s
 
     def entered_ms(self, now: Instant) -> int:
         """Return the wall time at which the member entered its state, corrected for clock steps since then.

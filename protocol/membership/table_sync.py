@@ -83,7 +83,9 @@ class TableSync:
         if digest == self._table.digest:
             self._resyncs.pop(link, None)
             return inf
-        now_s, first_s, digests = turn.now.mono_s, self._config.record_resend_s, (self._table.digest, digest)
+        now_s = turn.now.mono_s
+        first_s = self._config.record_resend_s
+        digests = (self._table.digest, digest)
         resync = self._resyncs.setdefault(link, Resync(digests, first_s, now_s + first_s))
         if resync.digests != digests:
             resync = self._resyncs[link] = Resync(digests, first_s, min(resync.due_s, now_s + first_s))

@@ -57,7 +57,10 @@ class FutureRewrite:
         clock: HybridClock,
         without_timestamp_after: Callable[[Entry, int], Entry],
     ) -> None:
-        self._plan, self._replica, self._store, self._clock = plan, replica, store, clock
+        self._plan = plan
+        self._replica = replica
+        self._store = store
+        self._clock = clock
         self._without_timestamp_after = without_timestamp_after
         self._node = replica.origin[0]
         self._earlier = dict(plan.earlier)

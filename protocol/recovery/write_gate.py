@@ -186,7 +186,10 @@ class WriteGate(Component):
         publish: Callable[[Turn, bytes], None],
     ) -> None:
         self._publish = publish
-        self._config, self._identity, self._replica, self.seq_reuse = config, identity, replica, seq_reuse
+        self._config = config
+        self._identity = identity
+        self._replica = replica
+        self.seq_reuse = seq_reuse
         self._time = time
         self._cluster = cluster
         self._rng = rng

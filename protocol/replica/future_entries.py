@@ -17,7 +17,9 @@ class FutureEntries:
     """Decides whether an entry's timestamp allows merging it, and tracks the writers whose entries must wait."""
 
     def __init__(self, clock: HybridClock, keyspaces: Keyspaces, retractions: Retractions) -> None:
-        self._clock, self._keyspaces, self._retractions = clock, keyspaces, retractions
+        self._clock = clock
+        self._keyspaces = keyspaces
+        self._retractions = retractions
         self.deferred: dict[Origin, Entry] = {}
         """For each origin, the first entry (without its value) whose timestamp is too far in the future to merge.
 

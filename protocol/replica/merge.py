@@ -70,7 +70,9 @@ def choose_winners(
     replica: MergeTarget, turn: Turn, entries: list[Entry], include_covered: bool
 ) -> list[Entry]:
     """Put those of a peer's entries that win against the local ones into `staging`, and return them."""
-    winners, staging, has_retractions = [], replica.staging, replica.retractions.has_any
+    winners = []
+    staging = replica.staging
+    has_retractions = replica.retractions.has_any
     has_floors = replica.floors.has_any and not include_covered  # a repair must bring back a lost row
     for entry, found in _with_newest(replica, entries):
         if 0 < entry.expires_ms <= replica.values_purged_ms and has_purgeable_value(entry):

@@ -26,7 +26,9 @@ class RecordTable:
         on_deleted: Callable[[Turn, bytes, bytes], None] = lambda *_: None,
     ) -> None:
         self._on_deleted = on_deleted
-        self._store, self._kind, self._is_obsolete = store, kind, is_obsolete
+        self._store = store
+        self._kind = kind
+        self._is_obsolete = is_obsolete
         self.is_empty = not store.records_after(kind, b"", 1)
         """True if the table certainly has no record, so that a lookup can be skipped."""
         self._unstaged: dict[bytes, bytes] = {}

@@ -267,7 +267,9 @@ class ChunkBuilder:
 
     def __init__(self, rows_max: int) -> None:
         self.entries: list[Entry] = []
-        self._rows_max, self._bytes, self._skipped = rows_max, 0, 0
+        self._rows_max = rows_max
+        self._bytes = 0
+        self._skipped = 0
 
     def skip(self) -> bool:
         """Count a skipped entry. Return False if so many were skipped that the chunk should end."""

@@ -61,7 +61,9 @@ class TokenEncoder:
     """Encodes the successive tokens of one watch."""
 
     def __init__(self, keyspace: int, prefix: bytes, root_heads: list[Head]) -> None:
-        self._keyspace, self._prefix, self._root_heads = keyspace, prefix, root_heads
+        self._keyspace = keyspace
+        self._prefix = prefix
+        self._root_heads = root_heads
         self._nodes: dict[bytes, int] = {}
         self._runs: dict[tuple[int, int], int] = {}
         self._packed: dict[int, tuple[ShardPosition, msgspec.Raw]] = {}
@@ -70,7 +72,9 @@ class TokenEncoder:
         """Return the token for these positions, which has at most `WATCH_TOKEN_CHARS_MAX` characters."""
         known_runs, packed = len(self._runs), self._pack(positions)
         if 0 < known_runs < len(self._runs):  # a new writer or checkpoint may have replaced others
-            self._nodes, self._runs, self._packed = {}, {}, {}
+            self._nodes = {}
+            self._runs = {}
+            self._packed = {}
             packed = self._pack(positions)
         token = PackedPositions(self._keyspace, self._prefix, list(self._nodes), list(self._runs), packed)
         head = (PACKED_PREFIX + msgspec.msgpack.encode(token), 0, 0)

@@ -72,7 +72,9 @@ class EnvelopeSigner:
     """Wraps messages in envelopes that carry this node's id, run id and signature."""
 
     def __init__(self, keys: Keys, registry: MessageRegistry, run: int) -> None:
-        self._keys, self._registry, self._run = keys, registry, run
+        self._keys = keys
+        self._registry = registry
+        self._run = run
 
     def sign(self, payload: Payload, seq: int, hlc: int, version: int | None = None) -> bytes:
         """Sign a message, and return a frame that can be sent on any number of links.

@@ -131,8 +131,12 @@ class Handshake:
         dialled: bool,
         check_version: Callable[[int], str] | None = None,
     ) -> None:
-        self._keys, self._registry, self._check_version = keys, registry, check_version
-        self._own_hello, self._peer, self._dialled = own_hello, peer, dialled
+        self._keys = keys
+        self._registry = registry
+        self._check_version = check_version
+        self._own_hello = own_hello
+        self._peer = peer
+        self._dialled = dialled
         fields = msgspec.structs.astuple(own_hello)
         while len(fields) > HELLO_FIELDS_MIN and not fields[-1]:
             fields = fields[:-1]

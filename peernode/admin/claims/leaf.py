@@ -46,7 +46,10 @@ class LeafClaims(NodeClaims):
     """Says whether a leaf is connected, in sync and safe to stop."""
 
     def __init__(self, api: Api, uplink: Uplink) -> None:
-        self._api, self._node, self._uplink, self._notes = api, api.node, uplink, UPLINK_NOTES.get(api)
+        self._api = api
+        self._node = api.node
+        self._uplink = uplink
+        self._notes = UPLINK_NOTES.get(api)
         self._questions = 0
         self._outbox = 0, 0.0
         """The number of unsent rows at the last check of `health`, and since when it has not fallen."""
@@ -77,7 +80,9 @@ class LeafClaims(NodeClaims):
         return None if self.is_cut_off() else round(1000 * self._notes.silent_s())
 
     def findings(self) -> Iterator[NodeFinding]:
-        api, status, member = self._api, self._uplink.status(), self._member_name
+        api = self._api
+        status = self._uplink.status()
+        member = self._member_name
         if self.is_cut_off():
             remedy = api.shared.uplink_error.hint if api.shared.uplink_error else "see: peernode logs"
             yield problem("members", "uplink", self._cut_off_reason(), remedy, is_public=True)

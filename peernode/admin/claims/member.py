@@ -91,7 +91,9 @@ class MemberClaims(NodeClaims):
         )
         for name, node in dead[:DROPPED_NAMED_MAX]:
             if names[name] == 1:
-                about, text, remedy = name, DROPPED.format(name=name), DROPPED_REMEDY.format(name=name)
+                about = name
+                text = DROPPED.format(name=name)
+                remedy = DROPPED_REMEDY.format(name=name)
             else:
                 short_id = node_text(node)[:ID_CHARS_MIN]
                 about, text = f"{name} {short_id}", DROPPED.format(name=f"{name} ({short_id})")

@@ -68,7 +68,9 @@ class ProbeRunner:
         while True:
             await self._requested.wait()
             report = await self._run_probes()
-            self._requested, callbacks, self._callbacks = trio.Event(), self._callbacks, []
+            self._requested = trio.Event()
+            callbacks = self._callbacks
+            self._callbacks = []
             for callback in callbacks:
                 callback(report)
 

@@ -103,7 +103,9 @@ class ReportGatherer:
     """Gathers the members' reports for this node's clients and, as their collector, for other nodes."""
 
     def __init__(self, api: Api) -> None:
-        self._api, self._node, self._bulk = api, api.node, api.runtime.links.bulk
+        self._api = api
+        self._node = api.node
+        self._bulk = api.runtime.links.bulk
         self._kept: dict[NodeId, KeptAnswer] = {}
         self._due_s = -inf
         """When the next paced request may start."""

@@ -178,7 +178,9 @@ def start(api: Api) -> None:
     """
 
     async def run() -> None:
-        sites, members, members_due_s = SITES.get(api), MEMBER_MONITOR.get(api), 0.0
+        sites = SITES.get(api)
+        members = MEMBER_MONITOR.get(api)
+        members_due_s = 0.0
         interval_s = ROUND_RANGE_S[0]
         try:
             while True:

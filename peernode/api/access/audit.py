@@ -23,7 +23,9 @@ class AuditLog:
     def __init__(
         self, runtime: Runtime, interval_s: float = AUDIT_INTERVAL_S, lines_max: float = AUDIT_LINES_MAX
     ) -> None:
-        self._runtime, self._interval_s, self._lines_max = runtime, interval_s, lines_max
+        self._runtime = runtime
+        self._interval_s = interval_s
+        self._lines_max = lines_max
         self._repetitions: dict[str, dict[Fields, Counter[Fields]]] = {}
 
     def audit(self, event: str, **fields: str) -> None:

@@ -42,7 +42,9 @@ def caller_of(login: Login | None, needs: Iterable[Permission] | None = ()) -> C
 
 def check_caller(api: Api, caller: Caller, method: str) -> Login | RequestError:
     """Check a forwarded request against this node's list of users. The login is valid only in the current turn."""
-    access, directory, origin = ACCESS.get(api), api.node.users, ClientOrigin("shard", caller.address)
+    access = ACCESS.get(api)
+    directory = api.node.users
+    origin = ClientOrigin("shard", caller.address)
     if (error := access.check_available(origin)) is not None:
         return error
     if not directory.has_seen_credential(caller.credential_id):

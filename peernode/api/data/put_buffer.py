@@ -49,7 +49,10 @@ class PutBuffer:
 
     def add(self, params: KvPut, respond: Responder[object]) -> bool:
         """Add an authorized request to the batch. Return False if it has to be handled on its own."""
-        key, value, keyspace, ttl_ms = params.key, params.value, params.keyspace, params.ttl_ms
+        key = params.key
+        value = params.value
+        keyspace = params.keyspace
+        ttl_ms = params.ttl_ms
         has_options = params != KvPut(key, value, keyspace, ttl_ms)
         if has_options or value.startswith(REF_MAGIC) or check_item(key, value, ttl_ms):
             return False

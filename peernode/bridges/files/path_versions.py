@@ -20,7 +20,10 @@ from ...client.limits import KEY_BYTES_MAX
 from ...limits import BRIDGED_BYTES_MAX
 from ..versions import ItemVersion, StoredVersions, nearest_ancestors
 
-ABSENT, FILE, LINK, DIRECTORY = "", "file", "link", "folder"
+ABSENT = ""
+FILE = "file"
+LINK = "link"
+DIRECTORY = "folder"
 NAME_BYTES_MAX = 255
 PATH_BYTES_MAX = KEY_BYTES_MAX - 200
 """The maximum path length. The margin lets the names of conflict copies fit in a key too."""

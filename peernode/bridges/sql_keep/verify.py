@@ -91,7 +91,10 @@ def compare_open(page_store: PageStore, file: PassiveFile) -> list[str]:
     Both may be changing, so their checksums are sampled for a while. They are considered equal if any checksum
     occurs on both sides.
     """
-    local, remote, until_s, oldest = set[int](), set[int](), None, None
+    local = set[int]()
+    remote = set[int]()
+    until_s = None
+    oldest = None
     while True:
         head = page_store.head(quorum=True)
         if head is None or not head.is_whole:

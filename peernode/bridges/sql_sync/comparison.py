@@ -72,7 +72,9 @@ class TableComparison:
         table: SyncedTable,
         read_transaction: Callable[[], AbstractContextManager[None]],
     ) -> None:
-        self._backend, self._node, self._keyspace = backend, node, keyspace
+        self._backend = backend
+        self._node = node
+        self._keyspace = keyspace
         self._table, self._read_transaction = table, read_transaction
         self.present_count = 0
         """How many previously synchronized rows this pass has found to still exist in the table."""

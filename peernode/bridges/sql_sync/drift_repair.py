@@ -31,7 +31,10 @@ class DriftRepair:
         transaction: Callable[[bool], AbstractContextManager[None]],
         log: Callable[[str], None],
     ) -> None:
-        self._backend, self._merger, self._transaction, self._log_message = backend, merger, transaction, log
+        self._backend = backend
+        self._merger = merger
+        self._transaction = transaction
+        self._log_message = log
 
     def steps(
         self, table: SyncedTable, compare: Callable[[], TableComparison], *, repairs: bool = False

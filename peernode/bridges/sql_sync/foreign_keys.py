@@ -15,7 +15,9 @@ from typing import NamedTuple
 from .backend import Backend, IncompatibleRow, SyncedTable, quoted, reason_of
 from .row_versions import Key
 
-CASCADE, SET_NULL, SET_DEFAULT = "CASCADE", "SET NULL", "SET DEFAULT"
+CASCADE = "CASCADE"
+SET_NULL = "SET NULL"
+SET_DEFAULT = "SET DEFAULT"
 ACTIONS = {"c": CASCADE, "n": SET_NULL, "d": SET_DEFAULT}
 """The codes of `pg_constraint`. All other actions forbid the change."""
 REMEDY = "delete or change the rows that refer to this row"

@@ -340,7 +340,9 @@ class RowMerger:
     def _receive_row(self, store_key: bytes, stored: StoredVersions) -> None:
         if (located := self._locate(store_key)) is None:
             return
-        backend, (table, key), record = self._backend, located, self._backend.get_record(store_key)
+        backend = self._backend
+        (table, key) = located
+        record = self._backend.get_record(store_key)
         try:
             current = backend.read(table, key)
             if record.is_changed(current):

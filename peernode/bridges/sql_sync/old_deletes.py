@@ -28,7 +28,10 @@ class OldRowDeletes:
     """The forgotten deletes of a database's tables. Each table has its own horizon."""
 
     def __init__(self, backend: Backend, node: Client, keyspace: str, policy: str) -> None:
-        self._backend, self._node, self._keyspace, self._policy = backend, node, keyspace, policy
+        self._backend = backend
+        self._node = node
+        self._keyspace = keyspace
+        self._policy = policy
         self._by_table: dict[str, ForgottenDeletes] = {}
 
     def of(self, table: str) -> ForgottenDeletes:

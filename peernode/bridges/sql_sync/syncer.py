@@ -139,7 +139,9 @@ class DatabaseSyncer:
     """Synchronizes one open database. Raises DatabaseChanged once it is migrated or restored."""
 
     def __init__(self, bridge: Bridge, backend: Backend, names: list[str], policy: str) -> None:
-        self._bridge, self._backend, self._names = bridge, backend, names
+        self._bridge = bridge
+        self._backend = backend
+        self._names = names
         self._old_deletes = OldRowDeletes(backend, bridge.node, bridge.keyspace, policy)
         self._store = VersionStore(bridge.node, bridge.keyspace, is_valid_body)
         self._refused = RefusedWrites(bridge)
@@ -369,7 +371,9 @@ class DatabaseSyncer:
             yield 0
 
     def _resync_table(self, table: SyncedTable) -> None:
-        backend, bridge, due = self._backend, self._bridge, f"due/{table.name}"
+        backend = self._backend
+        bridge = self._bridge
+        due = f"due/{table.name}"
         with self._transaction(False):
             before = json.loads(self._state.get(f"columns/{table.name}", "null")) or table.columns
             self._merger.former_columns[table.name] = before

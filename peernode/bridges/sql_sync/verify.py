@@ -127,7 +127,9 @@ def repair(backend: Backend, node: Client, log: Callable[[str], None]) -> None:
 
 def await_bridge(backend: Backend) -> None:
     """Wait until the bridge has sent the current log lines, for as long as it makes progress."""
-    last, first, until_s = last_line(backend), 0, 0.0
+    last = last_line(backend)
+    first = 0
+    until_s = 0.0
     while (now := first_line(backend)) <= last and (now != first or time.monotonic() < until_s):
         if now != first:
             first, until_s = now, time.monotonic() + CATCH_UP_S

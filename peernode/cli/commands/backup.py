@@ -327,7 +327,9 @@ def restore(
         return restore_node(context, source, data_dir)
     if data_dir is not None:
         raise click.UsageError("--data-dir needs --identity; select a running node with --node or --socket")
-    report, stats, trailer = TransferSummary("restored"), RestoreStats(), dict[str, Any]()
+    report = TransferSummary("restored")
+    stats = RestoreStats()
+    trailer = dict[str, Any]()
     manual: dict[str, ManualRestore] = {}
     with translate_os_errors(source), open_keys(source) as (file, rewind), context.connect() as node:
         time_ms, has_users = cluster_clock(node), store_info(node).get("has_users")

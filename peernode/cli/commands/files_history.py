@@ -145,7 +145,10 @@ def recover(
     is_receive_only = bool(settings and settings.is_receive_only)
     if not (dry_run or is_receive_only):
         check_not_renamed(selection)
-    name, report, emptied, failures = "", dict[str, Any](), list[str](), dict[str, str]()
+    name = ""
+    report = dict[str, Any]()
+    emptied = list[str]()
+    failures = dict[str, str]()
     with ExitStack() as stack:
         node = None
         with suppress(NoDaemon):

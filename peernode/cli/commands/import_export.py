@@ -306,7 +306,9 @@ def export_keys(
             check_store(node, sharded, is_fresh=is_whole)
             token = caught_up["token"] or None
         else:
-            sharded, keyspace, token = [], keyspace or DEFAULT_KEYSPACE, None
+            sharded = []
+            keyspace = keyspace or DEFAULT_KEYSPACE
+            token = None
             report.notes.append(
                 "the database was not checked for lost keys; that needs: read --all-keyspaces"
             )

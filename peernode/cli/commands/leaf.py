@@ -20,8 +20,11 @@ from ..leaf_list import Patience, all_leaves, joined_problems, member_problems, 
 from ..output import EXIT_DEGRADED, format_age
 from .members import tags_text
 
-VERSION_COLUMNS_MAX, TAGS_COLUMNS_MAX, DETAILS_COLUMNS_MAX = 16, 48, 400
-"""The maximum widths of the texts that a leaf chooses itself, so that one leaf cannot spoil the whole table."""
+
+# The maximum widths of the texts that a leaf chooses itself, so that one leaf cannot spoil the whole table.
+VERSION_COLUMNS_MAX = 16
+TAGS_COLUMNS_MAX = 48
+DETAILS_COLUMNS_MAX = 400
 
 
 @plain_group

@@ -32,7 +32,9 @@ class ClusterLogReader:
     """Reads the logs of one or all members incrementally, keeping a cursor for each member."""
 
     def __init__(self, context: Context, last: int, *, all_members: bool) -> None:
-        self._context, self._last, self._all_members = context, last, all_members
+        self._context = context
+        self._last = last
+        self._all_members = all_members
         self._cursors: dict[str, str] = {}
         self._unresponsive: set[str] = set()
         self.names: dict[str, str] = {}

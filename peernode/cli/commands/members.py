@@ -362,7 +362,9 @@ def matches(member: Member | RosterMember, state: str | None, tags: tuple[str, .
 def member_row(member: Member, now_ms: int) -> tuple[object, ...]:
     rtt = "-" if member["rtt_ms"] is None else f"{member['rtt_ms']:.1f}ms"
     since = format_age(now_ms - member["since_ms"])
-    name, state, address = member["name"], member["state"], member["address"]
+    name = member["name"]
+    state = member["state"]
+    address = member["address"]
     notes = ["witness"] * ("witness" in member["roles"]) + ["behind NAT"] * member.get("behind_nat", False)
     reason = "; ".join(filter(None, (*notes, profile_text(member), member["why"])))
     return (name, state, since, address, member["id"][:8], rtt, tags_text(member), reason)

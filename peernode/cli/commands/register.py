@@ -220,7 +220,10 @@ class Registrar:
     def __init__(
         self, context: Context, key: EphemeralKey, value_of: ValueOf, checker: Checker | None
     ) -> None:
-        self._context, self._key, self._value_of, self._checker = context, key, value_of, checker
+        self._context = context
+        self._key = key
+        self._value_of = value_of
+        self._checker = checker
         self._reporter = RewriteReporter(context)
         self.changed = threading.Event()
         """Set by other threads when a check has finished or the command has exited."""

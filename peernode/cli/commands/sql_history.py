@@ -274,7 +274,9 @@ def recover_current(
         page_store, warnings = open_page_store(node, keyspace), list[str]()
         if take_over and not page_store.has_sender:
             raise invalid_error(f"the keyspace {keyspace!r} has failover, and no sender", "omit --take-over")
-        absent, notes, copies = list[str](), list[str](), None
+        absent = list[str]()
+        notes = list[str]()
+        copies = None
         if isinstance(page_store, SentStore):  # there are no voters to ask
             copies = CopyPositions(node, keyspace)
             caught_up = catch_up(node, context.output, [])

@@ -121,7 +121,9 @@ class DebouncedRunner:
     def __init__(
         self, context: Context, changes: Changes, command: list[str], keyspace: str | None, debounce_s: float
     ) -> None:
-        self._context, self._changes, self._command = context, changes, command
+        self._context = context
+        self._changes = changes
+        self._command = command
         self._keyspace, self._debounce_s = keyspace, debounce_s
         self._pending: list[bytes] | None = None
         """The JSON lines that the command has not yet processed successfully, or None if it does not need to run."""

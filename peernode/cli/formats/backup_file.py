@@ -179,7 +179,9 @@ class ChecksumReader:
     """
 
     def __init__(self, file: BinaryIO) -> None:
-        self._file, self._digest, self.last_line = TextInput(file).utf8_stream(), sha256(), b""
+        self._file = TextInput(file).utf8_stream()
+        self._digest = sha256()
+        self.last_line = b""
 
     def readline(self, size: int, /) -> bytes:
         text = self._file.readline(size)

@@ -104,7 +104,9 @@ def split_values(text: str) -> list[str]:
     """Split a list at commas and whitespace, except inside quotes. Raises BadParameter."""
     lexer = shlex.shlex(text, posix=True)
     lexer.whitespace += ","
-    lexer.whitespace_split, lexer.commenters, lexer.escape = True, "", ""
+    lexer.whitespace_split = True
+    lexer.commenters = ""
+    lexer.escape = ""
     try:
         return list(lexer)
     except ValueError:

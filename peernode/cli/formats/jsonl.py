@@ -180,7 +180,9 @@ class BlobVerifier:
 
     def check(self, line: ParsedLine) -> ParsedLine:
         """Return the next line of the file, with a `reason` in place of its item if its blob is incomplete."""
-        item, owner, self._owner = line.item, self._owner, None
+        item = line.item
+        owner = self._owner
+        self._owner = None
         if isinstance(item, BlobChunk):
             if item.number == 1:
                 owner, self._chunks = (line.keyspace, item.key), []
@@ -333,7 +335,9 @@ def check_fields(fields: dict[str, object], allowed: set[str]) -> None:
 
 def parse_part(fields: dict[str, object], key: bytes, ttl_ms: int | None) -> CollectionPart:
     """Return the collection part that a decoded line describes. Raises ValueError if it is invalid."""
-    kind, number, members = fields.get("type"), fields.get("part", 1), fields["members"]
+    kind = fields.get("type")
+    number = fields.get("part", 1)
+    members = fields["members"]
     if not isinstance(kind, str) or kind not in COLLECTION_TYPES:
         raise ValueError(f"type is {kind!r}, not one of {', '.join(COLLECTION_TYPES)}")
     if type(number) is not int or number < 1:

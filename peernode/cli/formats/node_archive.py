@@ -25,7 +25,10 @@ from ...client import PeernodeError
 from .backup_file import GZIP_ERRORS
 
 FORMAT = 1
-MANIFEST, INCOMPLETE, CHECKSUM, DATABASE = "peernode-node.json", "incomplete", "SHA256", "store.sqlite"
+MANIFEST = "peernode-node.json"
+INCOMPLETE = "incomplete"
+CHECKSUM = "SHA256"
+DATABASE = "store.sqlite"
 IDENTITY_FILES = ("chain.pem", "issuing.pem", "node.key")
 OPTIONAL_FILES = ("cluster.key", "seeds", "others", "address", "from-secret", "losses", "losses.json")
 CHUNK_NAME = re.compile("chunks/[0-9]{1,20}/[0-9a-f]{64}")
@@ -54,7 +57,9 @@ class ArchiveWriter:
     """Writes the manifest, the files that are added, and the checksum."""
 
     def __init__(self, file: BinaryIO, manifest: Manifest) -> None:
-        self._file, self._digest, self._made_s = file, sha256(), manifest["made_ms"] // 1000
+        self._file = file
+        self._digest = sha256()
+        self._made_s = manifest["made_ms"] // 1000
         self.size = 0
         self.add_bytes(MANIFEST, json.dumps(manifest).encode())
 
@@ -72,7 +77,9 @@ class ArchiveWriter:
 
     def _add(self, name: str, size: int, content: BinaryIO) -> None:
         header = tarfile.TarInfo(name)
-        header.size, header.mode, header.mtime = size, 0o600, self._made_s
+        header.size = size
+        header.mode = 0o600
+        header.mtime = self._made_s
         self._file.write(header.tobuf(tarfile.GNU_FORMAT))
         self._digest.update(label_of(header))
         while piece := content.read(PIECE_BYTES):

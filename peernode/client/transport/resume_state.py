@@ -70,7 +70,9 @@ class EventResumeState:
     def __init__(
         self, pattern: str, replay: bool | int, resume: list[Place] | None, answers: bool = False
     ) -> None:
-        self._pattern, self._answers, self.may_lack_peers = pattern, answers, not answers
+        self._pattern = pattern
+        self._answers = answers
+        self.may_lack_peers = not answers
         self._replay, self._resume = replay, resume
         self._cursors: dict[EventStreamId, int] | None = None
         self._replay_heads: dict[EventStreamId, int] = {}
@@ -164,7 +166,9 @@ class WatchResumeState:
     may_lack_peers = False
 
     def __init__(self, prefix: Bytes, keyspace: str | None, token: str | None, changes_only: bool) -> None:
-        self._prefix, self._keyspace, self._changes_only = prefix, keyspace, changes_only
+        self._prefix = prefix
+        self._keyspace = keyspace
+        self._changes_only = changes_only
         self.token = token
         self.has_more = True
         """Whether the daemon still has a backlog of existing entries to send."""

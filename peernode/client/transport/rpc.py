@@ -24,7 +24,9 @@ BUFFER_BYTES = 64 * 1024
 """The initial size of a connection's receive buffer. msgpack's default of 1 MiB is too much for applications with
 one connection per thread.
 """
-REQUEST, RESPONSE, NOTIFICATION = 0, 1, 2
+REQUEST = 0
+RESPONSE = 1
+NOTIFICATION = 2
 
 
 class RpcClientState:

@@ -48,7 +48,9 @@ async def follow_members(credential: Credential, password: Password = None) -> N
 
 async def refresh_addresses(credential: Credential, stream: TlsStream) -> None:
     """Update the credential now and after each membership change, until `stream` closes."""
-    rpc, subscribe, list_members = RpcClientState(), requests.members_subscribe(None), requests.members()
+    rpc = RpcClientState()
+    subscribe = requests.members_subscribe(None)
+    list_members = requests.members()
     rpc.discard([rpc.queue(subscribe.method, subscribe.params)])
     has_changed, revocations_msgid = True, 0
     while True:

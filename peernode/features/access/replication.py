@@ -134,13 +134,17 @@ class Confirmations:
     """Tracks which members hold the rows or revocations of one change."""
 
     def __init__(self, api: Api, ids: RowIds, change: Change) -> None:
-        self._api, self._ids, self._change = api, ids, change
+        self._api = api
+        self._ids = ids
+        self._change = change
         self._entries = [api.store.queries.newest(SYSTEM_KEYSPACE, KEY_PREFIX + row_id) for row_id in ids]
         self._confirmed: set[NodeId] = set()
 
     async def wait(self, wait_ms: int) -> list[Member]:
         """Wait for the members, and return those that have not confirmed. Witnesses count only for revocations."""
-        poll_s, ask_interval_s, next_ask_s = POLL_S_MIN, ASK_INTERVAL_S_MIN, trio.current_time()
+        poll_s = POLL_S_MIN
+        ask_interval_s = ASK_INTERVAL_S_MIN
+        next_ask_s = trio.current_time()
         with trio.move_on_after(wait_ms / 1000):
             while pending := self._pending():
                 if trio.current_time() >= next_ask_s and any(map(self._must_ask, pending)):

@@ -36,7 +36,9 @@ class Auditor:
     """Finds corrupt and missing chunk files, and passes their blobs to the fetcher."""
 
     def __init__(self, context: BlobContext, fetcher: Fetcher) -> None:
-        self._context, self._disk, self._fetcher = context, context.disk, fetcher
+        self._context = context
+        self._disk = context.disk
+        self._fetcher = fetcher
         self._had_blobs_at_startup = False
 
     async def check_at_startup(self) -> None:
@@ -116,7 +118,9 @@ class Auditor:
         """Take some blobs from the iterator, in a thread, and return whether each has all of its files."""
         results, checked = dict[Blob, bool](), 0
         while checked < BLOB_AUDIT_CHUNKS and (blob := next(blobs, None)) is not None:
-            ref, results[blob], checked = blob.ref, False, checked + 1
+            ref = blob.ref
+            results[blob] = False
+            checked = checked + 1
             with suppress(CorruptChunk, BlobError, OSError):  # the fetcher reports the error
                 if (data := self._disk.files.read(blob.keyspace, ref.hash)) is not None:
                     chunks = parse_list(ref, data)

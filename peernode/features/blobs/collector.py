@@ -62,7 +62,9 @@ class Collector:
     """Runs the collections that the catalog schedules, unless the database may have lost entries."""
 
     def __init__(self, context: BlobContext, fetcher: Fetcher) -> None:
-        self._context, self._disk, self._fetcher = context, context.disk, fetcher
+        self._context = context
+        self._disk = context.disk
+        self._fetcher = fetcher
         self.is_recovering = False
         """Whether the database may lack entries that it once had, so that their absence is not a delete."""
         self._pauses = 0
@@ -123,7 +125,9 @@ class Collector:
             self._context.owner.log.warning("blob.collection_held", why=reason)
 
     async def _collect(self, space: KeyspaceBlobs) -> None:
-        rules, keyspace, marks = self._context.rules, space.keyspace, Marks()
+        rules = self._context.rules
+        keyspace = space.keyspace
+        marks = Marks()
         pending = rules.staged_references(keyspace) | rules.prepared_references(keyspace)
         pending.update(blob.ref for blob in self._fetcher.running if blob.keyspace == keyspace)
         # Keep the blobs that are being copied to `local/refused` with their writes, or back from there.

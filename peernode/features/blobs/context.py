@@ -70,7 +70,9 @@ class BlobContext:
 
     def __init__(self, owner: BlobOwner, bulk: BulkTransport) -> None:
         self._bulk = bulk
-        self.owner, self.rules, self.catalog = owner, owner.node.blobs, owner.node.blobs.catalog
+        self.owner = owner
+        self.rules = owner.node.blobs
+        self.catalog = owner.node.blobs.catalog
         self.disk = ChunkDisk(ChunkFiles(owner.data_dir.path), owner.environment, owner.log)
         self.catalog.bytes_stored = self.disk.bytes_stored
         self.holds = ChunkHolds(self.disk.files.root)

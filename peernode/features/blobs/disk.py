@@ -31,7 +31,9 @@ class ChunkDisk:
     """The asynchronous form of `ChunkFiles`. Its methods raise `BlobError` if the disk fails or is full."""
 
     def __init__(self, files: ChunkFiles, environment: Environment, log: Log) -> None:
-        self.files, self._environment, self._log = files, environment, log
+        self.files = files
+        self._environment = environment
+        self._log = log
         self.counters = BlobCounters()
         self.pacer = Pacer()
         self.bytes_stored = Counter[int]()

@@ -103,7 +103,9 @@ class Fetcher:
 
     def on_link_up(self) -> None:
         self._linked_s = trio.current_time()
-        retries, self._retry_at_s, self._retries = self._retry_at_s, {}, []
+        retries = self._retry_at_s
+        self._retry_at_s = {}
+        self._retries = []
         for blob in retries:
             self.want(blob)
 

@@ -36,7 +36,9 @@ class Handle:
     """An upload or a pin. It calls `release` once it is closed and no request uses it."""
 
     def __init__(self, keyspace: int, release: Callable[[], object], upload: Upload | None = None) -> None:
-        self.keyspace, self.upload, self._release = keyspace, upload, release
+        self.keyspace = keyspace
+        self.upload = upload
+        self._release = release
         self._holders = 1
         self.pinned_bytes = 0
         """What the connection's account counts for this handle."""

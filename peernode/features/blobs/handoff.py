@@ -34,7 +34,9 @@ class Handoff:
     """Asks other members which blobs they hold, before a leave or a change of voters."""
 
     def __init__(self, context: BlobContext, uploads: Uploads, promises: Promises) -> None:
-        self._context, self._uploads, self._promises = context, uploads, promises
+        self._context = context
+        self._uploads = uploads
+        self._promises = promises
         self.is_checked = False
         """Whether the blobs have been compared with the disk since startup."""
         context.serve(FindBlobs, self._serve_find)

@@ -35,7 +35,9 @@ class Replicator:
         upload: bytes,
         request_limits: Mapping[NodeId, trio.Semaphore],
     ) -> None:
-        self._context, self._keyspace, self._upload = context, keyspace, upload
+        self._context = context
+        self._keyspace = keyspace
+        self._upload = upload
         self._request_limits = request_limits
         self._holders: dict[NodeId, Holder] = {}
         self._stored: list[Chunk] = []

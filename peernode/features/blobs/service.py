@@ -55,7 +55,9 @@ class BlobService:
 
     def __init__(self, owner: BlobOwner, bulk: BulkTransport, reader: StoreReader) -> None:
         self.context = context = BlobContext(owner, bulk)
-        self._reader, self._catalog, self._disk = reader, context.catalog, context.disk
+        self._reader = reader
+        self._catalog = context.catalog
+        self._disk = context.disk
         self._is_witness = owner.node.config.is_witness
         self._fetcher = Fetcher(context)
         self._collector = Collector(context, self._fetcher)
@@ -63,7 +65,9 @@ class BlobService:
         self._promises = Promises(context, self._fetcher)
         uploads = Uploads(context, self._collector)
         self.handoff = Handoff(context, uploads, self._promises)
-        self.files, self.counters, self.pacer = self._disk.files, self._disk.counters, self._disk.pacer
+        self.files = self._disk.files
+        self.counters = self._disk.counters
+        self.pacer = self._disk.pacer
         self.unsupported, self.is_complete = context.rules.unsupported, self._catalog.is_complete
         self.open_upload, self.admit_write = uploads.open_upload, uploads.admit_write
         self.collection_paused = self._collector.paused

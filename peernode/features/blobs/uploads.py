@@ -133,7 +133,9 @@ class Upload:
 
     def __init__(self, uploads: Uploads, keyspace: int, acks: int) -> None:
         context = uploads.context
-        self._uploads, self.keyspace, self._acks = uploads, keyspace, acks
+        self._uploads = uploads
+        self.keyspace = keyspace
+        self._acks = acks
         self._disk, self._space = context.disk, context.catalog[keyspace]
         self._id = context.owner.environment.entropy(16)
         self._lease = self._space.leases[self._id] = ChunkLease()

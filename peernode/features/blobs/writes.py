@@ -43,7 +43,10 @@ class BlobWrite:
     def __init__(
         self, api: Api, write: Write, reply: Callable[[Outcome], object], blobs: list[tuple[int, BlobRef]]
     ) -> None:
-        self._api, self._write, self._reply, self._blobs = api, write, reply, blobs
+        self._api = api
+        self._write = write
+        self._reply = reply
+        self._blobs = blobs
         self._acks, self._wait_ms = 0, ACKS_WAIT_MS
         if isinstance(write, Put | PutMany):
             self._acks, self._wait_ms = write.acks, write.acks_wait_ms

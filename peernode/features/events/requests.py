@@ -142,7 +142,10 @@ class StagedRequest:
     ) -> None:
         self._list_candidates = list_candidates
         self._unsure = frozenset(member.node for member in members if params.tags and member.tags is None)
-        self._api, self._params, self._sink, self._report = api, params, sink, report
+        self._api = api
+        self._params = params
+        self._sink = sink
+        self._report = report
         self._remaining, self._total = {member.node: member.name for member in members}, len(members)
         self._leaves = frozenset(member.node for member in members if member.is_leaf)
         self._is_abandoned = False

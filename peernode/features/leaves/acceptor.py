@@ -56,7 +56,9 @@ class LeafAcceptor:
     """Serves the connections to a member's port that begin with `LEAF_PREFIX`."""
 
     def __init__(self, api: Api, inbound: InboundHandler) -> None:
-        self._api, self._runtime, self._board = api, api.runtime, SWITCHBOARD.get(api)
+        self._api = api
+        self._runtime = api.runtime
+        self._board = SWITCHBOARD.get(api)
         self._port = ClientPort(api.shared.connection_limit, "the port for leaves", LEAVES_MAX)
         self._handshakes = PeerListener(
             {TLS_HANDSHAKE: self._handshake},
@@ -123,7 +125,9 @@ class LeafAcceptor:
         return login
 
     async def _serve_user(self, link: LeafLink, login: Login) -> None:
-        access, log, name = ACCESS.get(self._api), self._runtime.log, node_text(link.peer)[:8]
+        access = ACCESS.get(self._api)
+        log = self._runtime.log
+        name = node_text(link.peer)[:8]
         link.user = login.user
         slot = self._admit(link)
         access.track(login, partial(self._on_login_ended, link, login))

@@ -110,7 +110,9 @@ class BlobChannel(ChannelHandler):
     """Both ends of the blob channel. Each user has one transfer at a time in each direction, at a limited rate."""
 
     def __init__(self, api: Api, channel: int) -> None:
-        self._api, self._blobs, self._channel = api, blob_service(api.runtime), channel
+        self._api = api
+        self._blobs = blob_service(api.runtime)
+        self._channel = channel
         self._leaf_transfers = LeafTransfers(self._blobs.context, self._blobs.exchange)
         self._board = SWITCHBOARD.get(api)
         self._transfers: dict[LinkId, Transfers] = {}
@@ -158,7 +160,10 @@ class BlobChannel(ChannelHandler):
         return partial(self._api.node.leaf_may_read, link.id, keyspace)
 
     async def _serve(self, transfers: Transfers, ask: Ask) -> None:
-        request, sent, chunk, started_s = ask.request, trio.Event(), b"", trio.current_time()
+        request = ask.request
+        sent = trio.Event()
+        chunk = b""
+        started_s = trio.current_time()
         try:
             chunk = await self._read(transfers.link, unpack_reference(ask.ref), request)
             may_compress = request.may_compress and self._api.node.config.compresses
@@ -196,7 +201,10 @@ class BlobChannel(ChannelHandler):
             self._start(transfers, self._receiving, partial(self._fetch, transfers, effect))
 
     async def _fetch(self, transfers: Transfers, effect: FetchLeafBlob) -> None:
-        link, keyspace, ref, problem = transfers.link, effect.keyspace, effect.ref, ""
+        link = transfers.link
+        keyspace = effect.keyspace
+        ref = effect.ref
+        problem = ""
         source, may_read = BlobOnLink(transfers, ref), self._may_read(link, keyspace)
         try:
             await self._leaf_transfers.receive(source, link.peer, effect, may_read)

@@ -40,7 +40,9 @@ class LeafTransfers:
     """Reads and stores the chunks of blobs on behalf of leaves. Its methods raise `BlobError` or `BulkError`."""
 
     def __init__(self, context: BlobContext, exchange: ChunkExchange) -> None:
-        self._context, self._disk, self._exchange = context, context.disk, exchange
+        self._context = context
+        self._disk = context.disk
+        self._exchange = exchange
 
     def is_readable(self, keyspace: int, ref: BlobRef, may_read: MayRead) -> bool:
         """Return whether any key that the leaf may read refers to this blob."""

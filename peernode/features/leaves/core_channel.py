@@ -24,7 +24,9 @@ class CoreChannel(ChannelHandler):
     """Passes the events of leaf links to the sans-IO core, and sends payloads or closes links when it says so."""
 
     def __init__(self, api: Api, channel: int) -> None:
-        self._dispatch, self._board, self._channel = api.runtime.dispatch, SWITCHBOARD.get(api), channel
+        self._dispatch = api.runtime.dispatch
+        self._board = SWITCHBOARD.get(api)
+        self._channel = channel
         api.runtime.subscribe(SendLeafPayload, self._send)
         api.runtime.subscribe(CloseLeafLink, self._close)
         self._reporter = StandingReporter(api)

@@ -48,7 +48,9 @@ class LeafDialer:
     credential: Credential
 
     def __init__(self, api: Api) -> None:
-        self._shared, self._log, self._board = api.shared, api.runtime.log, SWITCHBOARD.get(api)
+        self._shared = api.shared
+        self._log = api.runtime.log
+        self._board = SWITCHBOARD.get(api)
         self._random = api.runtime.environment.random()
         self._refusals: dict[str, tuple[float, float]] = {}
         """For each address that has refused the leaf: the backoff in seconds, and the time at which it ends."""

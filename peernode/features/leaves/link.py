@@ -70,7 +70,10 @@ class LeafLink:
     """
 
     def __init__(self, stream: TlsStream, link_id: LinkId, peer: NodeId, nursery: trio.Nursery) -> None:
-        self.stream, self.id, self.peer, self._nursery = stream, link_id, peer, nursery
+        self.stream = stream
+        self.id = link_id
+        self.peer = peer
+        self._nursery = nursery
         stream.receive_bytes_max = RECORD_BYTES_MAX  # OpenSSL's memory buffers never shrink
         self.user = ""
         """On a member, the user as whom the leaf is logged in."""

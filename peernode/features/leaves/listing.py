@@ -152,7 +152,9 @@ def _position(view: Leaf) -> str:
 
 
 def _sites(api: Api, leaves: Iterable[KnownLeaf], totals: dict[str, set[str]]) -> list[Site]:
-    now, outages, sites = api.now(), _outages(api), []
+    now = api.now()
+    outages = _outages(api)
+    sites = []
     time_ms = api.node.time_ms(now)
     for leaf in leaves:
         contact_ms, away_ms = leaf.last_contact_ms, max(0, time_ms - leaf.last_contact_ms)

@@ -168,7 +168,9 @@ class RequestReceiver(ChannelHandler):
     """On a leaf: passes requests and the permissions to start them to the core, and sends the answers."""
 
     def __init__(self, api: Api, channel: int) -> None:
-        self._dispatch, self._board, self._channel = api.runtime.dispatch, SWITCHBOARD.get(api), channel
+        self._dispatch = api.runtime.dispatch
+        self._board = SWITCHBOARD.get(api)
+        self._channel = channel
         api.runtime.subscribe(SendToRequester, self._send)
 
     def on_up(self, link: LeafLink) -> None:

@@ -200,7 +200,9 @@ def assign_copies(
 
     Returns the problems for which there is no such site, by the name that the site would have.
     """
-    users, senders, by_user = api.node.users, dict[str, Site](), dict[str, Site]()
+    users = api.node.users
+    senders = dict[str, Site]()
+    by_user = dict[str, Site]()
     for site in sorted(
         (site for site in sites if not site.view["replaced"]), key=lambda site: site.leaf.is_connected
     ):

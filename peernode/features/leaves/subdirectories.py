@@ -81,7 +81,9 @@ class SubdirectoryComparison:
         self.differing = {copy for copy, is_equal in results if is_equal is False}
 
     async def _renewed(self, keyspace: str, copies: set[Copy], wholes: list[Report]) -> Comparison:
-        api, totals, now_s = self._api, {whole["total"] for whole in wholes}, self._api.now().mono_s
+        api = self._api
+        totals = {whole["total"] for whole in wholes}
+        now_s = self._api.now().mono_s
         last = self._comparisons.get(keyspace, Comparison(set(), {}, -inf))
         is_valid = last.totals == totals and copies <= last.results.keys()
         if is_valid and (None not in last.results.values() or now_s < last.made_s + RETRY_S):

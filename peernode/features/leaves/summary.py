@@ -212,7 +212,9 @@ def _expected_summary(bridge: BridgeIdentity, state: Literal["busy", "stuck", "s
 
 def encode_summary(summary: Summary) -> bytes:
     """Encode a leaf's status report, shortening its longest list until it fits into `SUMMARY_BYTES_MAX`."""
-    tags, problems, bridges = sorted(summary.tags.items()), [*summary.problems], [*summary.bridges]
+    tags = sorted(summary.tags.items())
+    problems = [*summary.problems]
+    bridges = [*summary.bridges]
     topics, responders = [*summary.topics], [*(summary.responders or ())]
     lists: tuple[list[Any], ...] = tags, problems, bridges, topics, responders
     while True:

@@ -118,7 +118,9 @@ class SummarySender(ChannelHandler):
     """
 
     def __init__(self, api: Api, channel: int, check_health: HealthCheck) -> None:
-        self._api, self._channel, self._notes = api, channel, UPLINK_NOTES.get(api)
+        self._api = api
+        self._channel = channel
+        self._notes = UPLINK_NOTES.get(api)
         self._check_health = check_health
         self._patience_s = PATIENCE_S[0]
 

@@ -30,7 +30,10 @@ class ShardedRequest:
     ) -> None:
         spec = METHOD_TABLE[method]
         assert spec.token_param is not None
-        self._api, self._method, self._respond, self._login = api, method, respond, sink.login
+        self._api = api
+        self._method = method
+        self._respond = respond
+        self._login = sink.login
         self._token_param, self._is_write = spec.token_param, not spec.is_read_only
         self._token: str | None = getattr(params, spec.token_param)
         session = decode_session_token(self._token) if self._token else None

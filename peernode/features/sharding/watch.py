@@ -104,8 +104,12 @@ class ShardedSubscription:
         sink: NotificationSink,
     ) -> None:
         self._sink, self._needs = sink, api.shared.needs_of(api, "kv.watch", params)
-        self._api, self._hub, self._subscription = api, HUB.get(api), subscription
-        self._keyspace, self.state, self._params = keyspace, state, params
+        self._api = api
+        self._hub = HUB.get(api)
+        self._subscription = subscription
+        self._keyspace = keyspace
+        self.state = state
+        self._params = params
         self._respond: Responder[WatchResponse] | None = respond
         self._tokens = TokenEncoder(keyspace, params.prefix, api.store.queries.token_heads)
         self._awaits_drain = False
@@ -223,7 +227,9 @@ class WatchHub:
     async def _advance_forever(self) -> None:
         while True:
             await self._has_work.wait()
-            due, self._due, self._has_work = self._due, {}, trio.Event()
+            due = self._due
+            self._due = {}
+            self._has_work = trio.Event()
             for subscription in due:
                 with self._api.runtime.batch:
                     subscription.advance()

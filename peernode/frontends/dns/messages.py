@@ -20,7 +20,9 @@ from dns.wire import Parser
 
 from ...limits import DNS_DATAGRAM_BYTES_MAX
 
-CLASSIC_DATAGRAM_BYTES, MESSAGE_BYTES_MAX, OPT_BYTES = 512, 65535, 11
+CLASSIC_DATAGRAM_BYTES = 512
+MESSAGE_BYTES_MAX = 65535
+OPT_BYTES = 11
 QUERY_RECORDS_MAX = 4
 """The records that a query may have besides its question: OPT, TSIG, and the SOA of an incremental transfer fit."""
 ECHOED_FLAGS = int(flags.RD | flags.CD) | opcode.to_flags(opcode.Opcode(15))

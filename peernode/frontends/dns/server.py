@@ -52,7 +52,10 @@ class DnsServer:
     """Runs a task for each datagram and each connection."""
 
     def __init__(self, api: Api, zone: Zone, hosts: HostNames, nursery: trio.Nursery) -> None:
-        self._api, self._zone, self._hosts, self._nursery = api, zone, hosts, nursery
+        self._api = api
+        self._zone = zone
+        self._hosts = hosts
+        self._nursery = nursery
         self._port = ClientPort(api.shared.connection_limit, "the DNS port", DNS_CLIENTS_MAX)
         self._queued = Permits(DNS_QUEUED_MAX)
         self._turn = trio.Lock()

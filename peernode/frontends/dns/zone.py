@@ -68,7 +68,9 @@ class Zone:
     """The names under `domain`. `is_offline` means that the node has started without contact to its cluster."""
 
     def __init__(self, api: Api, domain: str, hosts: HostNames, *, is_offline: bool) -> None:
-        self._api, self._hosts, self._is_offline = api, hosts, is_offline
+        self._api = api
+        self._hosts = hosts
+        self._is_offline = is_offline
         self._origin, self._random = names.from_text(domain), api.runtime.environment.random()
         server = f"{api.node.config.name}.node.{self._origin}"
         soa = f"{server} hostmaster.{self._origin} 1 3600 600 86400 {DNS_TTL_S}"
@@ -143,7 +145,9 @@ class Zone:
         if not is_dns_label(service):
             return rcode.NXDOMAIN
         sample: list[ServiceInstance] = []
-        exists, after, salt = False, None, self._random.random()
+        exists = False
+        after = None
+        salt = self._random.random()
         while True:
             async with self._page_turn:
                 page = read_page(self._api, service, after)

@@ -60,7 +60,9 @@ class HttpAuthenticator:
     """
 
     def __init__(self, api: Api, token: bytes | None, address: str, close: Callable[[], None]) -> None:
-        self._api, self._access, self._close = api, ACCESS.get(api), close
+        self._api = api
+        self._access = ACCESS.get(api)
+        self._close = close
         self._token, self._origin = token, ClientOrigin("http", address)
         self._login: Login | None = None
         self._login_header = b""

@@ -19,7 +19,9 @@ from peernode.protocol.errors import RequestError
 
 from .messages import HttpError, HttpResponse
 
-IF_MATCH, IF_NONE_MATCH, IF_UNMODIFIED_SINCE = "if-match", "if-none-match", "if-unmodified-since"
+IF_MATCH = "if-match"
+IF_NONE_MATCH = "if-none-match"
+IF_UNMODIFIED_SINCE = "if-unmodified-since"
 PRECONDITIONS = frozenset({IF_MATCH, IF_NONE_MATCH, IF_UNMODIFIED_SINCE})
 
 ENTITY_TAG = re.compile(r'(W/)?(?:"([^"]*)"|([^\s,]+))')

@@ -14,7 +14,9 @@ from ...api.access.control import Login
 from ...api.subscriptions import NotificationSink
 from .json_forms import to_json_form
 
-JSON, PROBLEM, BYTES = "application/json", "application/problem+json", "application/octet-stream"
+JSON = "application/json"
+PROBLEM = "application/problem+json"
+BYTES = "application/octet-stream"
 TEXT, EVENTS = "text/plain; charset=utf-8", "text/event-stream"
 
 STATUSES = {

@@ -65,7 +65,10 @@ class HttpSession:
     def __init__(
         self, config: HttpConfig, api: Api | None, connection: HttpConnection, slot: Slot, large: Permits
     ) -> None:
-        self._config, self._api, self._connection, self._large = config, api, connection, large
+        self._config = config
+        self._api = api
+        self._connection = connection
+        self._large = large
         self._slot, self._host = slot, connection.client_host
         self._scope = trio.CancelScope()
         self._authenticator = (

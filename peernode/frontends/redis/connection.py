@@ -317,7 +317,9 @@ class RedisConnection:
 
     def resume(self) -> None:
         """Execute buffered requests until one blocks, too much output is unsent, or the time slice ends."""
-        context, session, parser = self._context, self.session, self.parser
+        context = self._context
+        session = self.session
+        parser = self.parser
         if self._work is not None:
             self._continue_work(self._work)  # even after a disconnect, so that FLUSHDB runs to completion
         if self._is_closed:

@@ -183,7 +183,9 @@ class RedisDatabase:
 
         For a collection, the member rows are authoritative, because its header entry may lag behind them.
         """
-        entry, full_key, collections = self._entry(key), (self._id, key), self.queries.collections
+        entry = self._entry(key)
+        full_key = (self._id, key)
+        collections = self.queries.collections
         is_string = entry is not None and not collection_kind(entry)
         if not (is_string and self.skips_reads) or collections.may_replace_string(full_key):
             state = unwrap(collections.state(full_key, self.context.time_ms))
@@ -398,7 +400,9 @@ class RedisDatabase:
 
     def delete(self, key: bytes) -> bool:
         """Delete a key of any type, even a corrupt collection. Return whether the key existed."""
-        entry, full_key, collections = self._entry(key), (self._id, key), self.queries.collections
+        entry = self._entry(key)
+        full_key = (self._id, key)
+        collections = self.queries.collections
         exists = entry is not None and not collection_kind(entry)
         if not exists:  # deleting a string does not depend on leftover member rows, so they are not read
             exists = collections.state(full_key, self.context.time_ms) is not None

@@ -63,7 +63,9 @@ class CommandDispatcher:
     def __init__(
         self, session: RedisSession, is_iteration_over: Callable[[], bool], router: DatabaseRouter
     ) -> None:
-        self._session, self._commands, self._router = session, session.commands, router
+        self._session = session
+        self._commands = session.commands
+        self._router = router
         self._needs_routing = session.is_cluster or session.context.api.node.shards.definitions
         """True on the cluster port, and otherwise a live view that is empty unless some keyspace is sharded."""
         self._disk = session.context.api.node.disk
@@ -178,7 +180,9 @@ class CommandDispatcher:
         if target.shard is None:
             return self._run(command, arguments)
         context, selected = session.context, session.database
-        session.database, context.budget.store, next_seq = target, target.shard, target.queries.next_seq
+        session.database = target
+        context.budget.store = target.shard
+        next_seq = target.queries.next_seq
         reply = self._run(command, arguments)
         session.database, context.budget.store = selected, context.api.runtime.root_store
         if target.queries.next_seq != next_seq:
@@ -235,7 +239,9 @@ class CommandDispatcher:
         transaction, client tracking or other state requires the checks in `execute`.
         """
         session = self._session
-        frontend, null, replies = session.frontend, session.null, list[bytes]()
+        frontend = session.frontend
+        null = session.null
+        replies = list[bytes]()
         if self._needs_single_requests():
             return replies
         if session.login is not None and not session.may_read(session.database, b""):
@@ -248,7 +254,9 @@ class CommandDispatcher:
             else:
                 replies.append(b"$%d\r\n%b\r\n" % (len(value), value))
         if replies:
-            session.last_command, counts, misses = "get", session.context.counts, replies.count(null)
+            session.last_command = "get"
+            counts = session.context.counts
+            misses = replies.count(null)
             frontend.requests += len(replies)
             counts.calls["get"] += len(replies)
             counts.hits += len(replies) - misses

@@ -32,7 +32,10 @@ EVENTS_MAX = 1000
 KeyspaceEvent = str
 """A keyspace event, written as its class letter, a space and its name, such as `g del`."""
 
-SET, DELETED, EXPIRES, PERSISTS = "$ set", "g del", "g expire", "g persist"
+SET = "$ set"
+DELETED = "g del"
+EXPIRES = "g expire"
+PERSISTS = "g persist"
 NEW, INCREMENTED = "n new", "$ incrby"
 KEY_REMOVALS = (DELETED, "g rename_from", "g move_from")
 """The events of writes after which the key does not exist."""

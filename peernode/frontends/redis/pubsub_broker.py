@@ -222,7 +222,9 @@ class PubSubBroker:
         self._pending_bytes -= EVENT_OVERHEAD_BYTES + len(self._pending.pop()[1])
 
     def _publish_pending(self, _: Outcome) -> None:
-        pending, self._pending, self._pending_bytes = self._pending, [], 0
+        pending = self._pending
+        self._pending = []
+        self._pending_bytes = 0
         for topic, message in pending:
             self._publish_now(topic, message)
 

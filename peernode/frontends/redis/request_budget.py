@@ -245,4 +245,7 @@ class RequestBudget:
         self._check_at_s, self._keepalive_at_s = now_s + CHECK_INTERVAL_S, now_s + KEEPALIVE_INTERVAL_S
         self._started_s, self._rows_before = thread_time(), self.store.staged_rows
         self._bytes_before = self.store.turn_bytes
-        self.is_active, self.lua_s, self._slowdown, self._remeasure_at_s = True, 0.0, 1.0, 0.0
+        self.is_active = True
+        self.lua_s = 0.0
+        self._slowdown = 1.0
+        self._remeasure_at_s = 0.0

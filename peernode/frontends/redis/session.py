@@ -153,7 +153,9 @@ class RedisSession:
             cleanup(self)
 
     def leave_transaction(self) -> None:
-        self.queue, self.has_queue_error, self.transaction_bytes = None, False, 0
+        self.queue = None
+        self.has_queue_error = False
+        self.transaction_bytes = 0
         self.queued_database = None
         self.watched.clear()
 
@@ -284,8 +286,10 @@ The request's first argument is the command name. It raises `CommandError` to re
 """
 
 
-ALL_KEYS, FIRST_KEY, SOURCE_KEYS = slice(None), slice(1), slice(1, None)
-"""Values of `Command.indexed`. The source keys are those after the destination of a STORE command."""
+# Values of `Command.indexed`. The source keys are those after the destination of a STORE command.
+ALL_KEYS = slice(None)
+FIRST_KEY = slice(1)
+SOURCE_KEYS = slice(1, None)
 
 
 @dataclass(frozen=True, slots=True)

@@ -64,7 +64,9 @@ class RemoteSubscribers:
     def __init__(
         self, api: Api, local_counts: Callable[[], Mapping[ChannelKey, int]], nursery: trio.Nursery
     ) -> None:
-        self._api, self._local_counts, self._nursery = api, local_counts, nursery
+        self._api = api
+        self._local_counts = local_counts
+        self._nursery = nursery
         self._counts: dict[ChannelKey, dict[NodeId, int]] = {}
         self._channels_by_node: dict[NodeId, dict[ChannelKey, None]] = {}
         self._runs: dict[NodeId, int] = {}

@@ -13,7 +13,9 @@ from peernode.protocol.limits import TOPIC_CHARS_MAX, VALUE_BYTES_MAX
 from ...api.access.reserved_topics import REDIS_TOPIC_PREFIX
 from .resp.encoder import CommandError
 
-CHANNEL, PATTERN, SHARD = "channel", "pattern", "shard"
+CHANNEL = "channel"
+PATTERN = "pattern"
+SHARD = "shard"
 ChannelKey = tuple[str, bytes]
 """The target of a subscription as (kind, name), where the kind is `CHANNEL`, `PATTERN` or `SHARD`."""
 

@@ -101,7 +101,9 @@ class SocketConnection:
         on_close: Callable[[], None] = lambda: None,
     ) -> None:
         sock.setblocking(False)
-        self._sock, self._server, self.is_owner = sock, server, is_owner
+        self._sock = sock
+        self._server = server
+        self.is_owner = is_owner
         self._slot, self._on_close = slot or Slot(), on_close
         self._slot.close = self.close
         self._loop = server.loop
@@ -176,7 +178,9 @@ class SocketConnection:
         access, previous = ACCESS.get(self._loop.api), self._sink.login
         if previous is not None and previous is not self._ticket_login:
             access.untrack(previous)
-        self._sink.login, self._is_admitted, self._has_failed_login = login, True, False
+        self._sink.login = login
+        self._is_admitted = True
+        self._has_failed_login = False
         access.track(login, partial(self._end_login, login))
         return None
 

@@ -33,9 +33,13 @@ class FastGetHandler:
     """Caches encoded `kv.get` responses, and serves simple `kv.get` requests without the dispatcher."""
 
     def __init__(self, api: Api, puts: PutBuffer) -> None:
-        self._puts, self._guard, self._is_leaf = puts, REQUEST_GUARD.get(api), api.node.config.is_leaf
+        self._puts = puts
+        self._guard = REQUEST_GUARD.get(api)
+        self._is_leaf = api.node.config.is_leaf
         self._cache: ResponseCache[msgspec.Raw] = ResponseCache(api)
-        self._api, self._shared, self._is_staged = api, api.shared, api.store.queries.is_staged
+        self._api = api
+        self._shared = api.shared
+        self._is_staged = api.store.queries.is_staged
         api.shared.on_read = self._cache_response
         self.misses = 0
         """The number of requests that missed the response cache and needed a slower read from the store."""

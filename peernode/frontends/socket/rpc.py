@@ -16,7 +16,9 @@ from ...limits import ECHOED_CHARS_MAX, MESSAGE_BYTES_MAX, RECEIVE_BYTES_MAX, SM
 from ...method_table import UNKNOWN_REQUEST_ID
 from .unpacker import ESCAPES, ValueCounter, new_unpacker, restore_bytes, unpack_counting
 
-REQUEST, RESPONSE, NOTIFICATION = 0, 1, 2
+REQUEST = 0
+RESPONSE = 1
+NOTIFICATION = 2
 TOO_LARGE = f"the request is larger than the limit of {MESSAGE_BYTES_MAX} bytes"
 PARSE_ERRORS = (ValueError, TypeError, RecursionError, msgpack.UnpackException)
 
@@ -118,7 +120,9 @@ class RpcMessageParser:
         """Give the bytes that are not parsed yet to a new unpacker."""
         pending = b"".join(self._chunks)[-self.pending_bytes :] if self.pending_bytes else b""
         self._unpacker, self._is_skipping = new_unpacker(), is_skipping
-        self._fed_bytes, self._parsed_bytes, self._chunks = 0, 0, []
+        self._fed_bytes = 0
+        self._parsed_bytes = 0
+        self._chunks = []
         self.feed(pending)
 
 

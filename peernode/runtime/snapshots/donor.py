@@ -39,7 +39,9 @@ class SnapshotDonor:
     """Serves the bulk requests of the kind `BULK_KIND`."""
 
     def __init__(self, components: Components, reader: StoreReader, keys: Ed25519Keys) -> None:
-        self._components, self._reader, self._keys = components, reader, keys
+        self._components = components
+        self._reader = reader
+        self._keys = keys
 
     async def serve(self, peer: NodeId, body: bytes) -> bytes:
         """Return a signature followed by the block that an encoded `BlockRequest` asks for. Raises `BulkError`."""

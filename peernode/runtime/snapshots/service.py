@@ -29,7 +29,10 @@ class SnapshotService:
         keys: Ed25519Keys,
         dispatch: Callable[[Input], None],
     ) -> None:
-        self._components, self._bulk, self._keys, self._dispatch = components, bulk, keys, dispatch
+        self._components = components
+        self._bulk = bulk
+        self._keys = keys
+        self._dispatch = dispatch
         bulk.serve(BULK_KIND, SnapshotDonor(components, reader, keys).serve, is_large=True)
 
     def progress(self) -> tuple[int, int]:

@@ -58,7 +58,9 @@ class SortedEntries:
     """One index over the entries in `rows`. The owner of `rows` adds each key that it changes to `changed`."""
 
     def __init__(self, index: Index, rows: KeyspaceChanges, progress: ProgressReporter) -> None:
-        self._index, self._rows, self._progress = index, rows, progress
+        self._index = index
+        self._rows = rows
+        self._progress = progress
         self._positions: dict[bytes, Position] = {}
         self._keys: list[bytes] = []
         self.changed = dict(rows)

@@ -26,7 +26,9 @@ class Layer:
     """The changes that one journal segment makes to one store, with their indexes."""
 
     def __init__(self, segment: int, progress: ProgressReporter) -> None:
-        self.segment, self.changes, self._progress = segment, StoreChanges(), progress
+        self.segment = segment
+        self.changes = StoreChanges()
+        self._progress = progress
         self._indexes: dict[int, dict[Index, SortedEntries]] = {}
         self._written_count = 0
 

@@ -69,7 +69,9 @@ class Segment:
     """The commits in one journal file. `capacity` is in bytes, and each row counts `JOURNAL_ROW_BYTES` extra."""
 
     def __init__(self, number: int, file: JournalFile, capacity: int, due_s: float) -> None:
-        self.number, self.file, self.capacity = number, file, capacity
+        self.number = number
+        self.file = file
+        self.capacity = capacity
         self.changes = Changes()
         self.last_commit = 0
         self.due_s = due_s
@@ -91,7 +93,10 @@ class CommitPipeline:
     def __init__(
         self, writer: StoreWriter, worker: Worker, listener: JournalListener, now_s: Callable[[], float]
     ) -> None:
-        self._writer, self._worker, self._listener, self._now_s = writer, worker, listener, now_s
+        self._writer = writer
+        self._worker = worker
+        self._listener = listener
+        self._now_s = now_s
         self._free_bytes = writer.free_bytes
         self._active: Segment | None = None
         self._sealed: Segment | None = None

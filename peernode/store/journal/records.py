@@ -28,7 +28,9 @@ from peernode.protocol.types import NodeId
 from ..changes import Changes, StoreChanges
 
 ID_BYTES = 8
-HEADER, TRAILER, END_BYTE = Struct(f">{ID_BYTES}sQI"), Struct(">IB"), 0x0A
+HEADER = Struct(f">{ID_BYTES}sQI")
+TRAILER = Struct(">IB")
+END_BYTE = 0x0A
 
 
 class StorePayload(msgspec.Struct, array_like=True, gc=False):

@@ -58,7 +58,9 @@ class KeyFilter:
         journaled_keys: Callable[[], Iterable[bytes]] = tuple,
         bytes_max: int = KEY_FILTER_BYTES_MAX,
     ) -> None:
-        self._connection, self._journaled_keys, self._bytes_max = connection, journaled_keys, bytes_max
+        self._connection = connection
+        self._journaled_keys = journaled_keys
+        self._bytes_max = bytes_max
         columns = f"{tables.column}keyspace, key"
         self._next_keys = (
             f"SELECT {columns} FROM {tables.prefix}entry WHERE ({columns}) > ({tables.placeholder}?, ?) "

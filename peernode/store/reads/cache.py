@@ -153,7 +153,9 @@ class CacheSegment:
                 del self.entries[namespace]
 
     def pop_all(self) -> dict[int, dict[bytes, Entry]]:
-        taken, self.entries, self.bytes_left = self.entries, defaultdict(dict), self._bytes_max
+        taken = self.entries
+        self.entries = defaultdict(dict)
+        self.bytes_left = self._bytes_max
         return taken
 
 

@@ -175,7 +175,10 @@ class BlockBuilder:
         `rows` yields (entry, checksum) for every row after `position`. Raises `CorruptRow` if they are out of order.
         """
         plain: list[Entry] = []
-        checksums, others, position, size = self._plain.checksums, self._others, self.position, self._bytes
+        checksums = self._plain.checksums
+        others = self._others
+        position = self.position
+        size = self._bytes
         count = min(count, self._rows_max - len(checksums) - len(others), self._merged_rows_max - len(others))
         is_full = False
         for entry, checksum in islice(rows, count):
@@ -192,7 +195,9 @@ class BlockBuilder:
                 others.append(entry)
             position, count = full_key, count - 1
         self._add_plain(plain)
-        self.position, self._bytes, self._is_last = position, size, count > 0 and not is_full
+        self.position = position
+        self._bytes = size
+        self._is_last = count > 0 and not is_full
         return count > 0 or len(others) in (self._merged_rows_max, self._rows_max - len(checksums))
 
     def encode(self) -> bytes:
@@ -207,7 +212,9 @@ class BlockBuilder:
         )
 
     def _add_plain(self, entries: list[Entry]) -> None:
-        plain, indexes, sums = self._plain, self._origin_indexes, self._sums
+        plain = self._plain
+        indexes = self._origin_indexes
+        sums = self._sums
         plain.keys.extend([entry.key for entry in entries])
         plain.values.extend([entry.value or b"" for entry in entries])
         plain.origin_indexes.extend(

@@ -77,7 +77,9 @@ class SnapshotReceiver:
         half_syncs: HalfSyncs,
         scrub_step: Callable[[Turn], None],
     ) -> None:
-        self._config, self._replica, self._store = config, replica, store
+        self._config = config
+        self._replica = replica
+        self._store = store
         self._first_sync, self._merge = first_sync, merge
         self._half_syncs, self._scrub_step = half_syncs, scrub_step
         self._failures = 0

@@ -101,7 +101,9 @@ class GroupRead:
     """The part of a quorum read that goes to one voter group, and the responses received so far."""
 
     def __init__(self, read: ReadRequest, voters: tuple[NodeId, ...], pending: PendingQuorumRead) -> None:
-        self.request, self.voters, self.parent = read, voters, pending
+        self.request = read
+        self.voters = voters
+        self.parent = pending
         self.responses: dict[NodeId, ReadResponse] = {}
         self.earlier: dict[NodeId, ReadResponse] = {}
         """The responses of witnesses that had arrived before this request was sent."""
@@ -133,7 +135,9 @@ class PendingQuorumRead:
     def __init__(
         self, deadline_s: float, request_id: bytes | None, on_done: ReadCallback, bytes_max: float
     ) -> None:
-        self.deadline_s, self.request_id, self.on_done = deadline_s, request_id, on_done
+        self.deadline_s = deadline_s
+        self.request_id = request_id
+        self.on_done = on_done
         self.bytes_left = bytes_max
         self.has_duplicate = False
         self.outstanding: set[int] = set()
@@ -170,7 +174,10 @@ class QuorumReader:
         timers: Timers,
         rng: Random,
     ) -> None:
-        self._config, self._voter_config, self._outbox, self._timers = config, voter_config, outbox, timers
+        self._config = config
+        self._voter_config = voter_config
+        self._outbox = outbox
+        self._timers = timers
         self._committed_store, self._rng = committed_store, rng
         self._last_read_id = self._rng.getrandbits(62)
         """The id of the most recent read request.

@@ -52,8 +52,12 @@ class AutoReplace:
         handover: Handover,
         begin: Callable[[Turn, TxnTask], None],
     ) -> None:
-        self._config, self._me, self._keyspaces = config, me, keyspaces
-        self._membership, self._voter_sets, self._begin = membership, voter_sets, begin
+        self._config = config
+        self._me = me
+        self._keyspaces = keyspaces
+        self._membership = membership
+        self._voter_sets = voter_sets
+        self._begin = begin
         self._handover = handover
         self._next_check_s = 0.0
         self._version: object = None

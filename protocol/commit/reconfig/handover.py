@@ -23,7 +23,10 @@ class Handover:
     def __init__(
         self, me: NodeId, membership: Membership, voter_sets: VoterSets, store: ReplicaAdapter
     ) -> None:
-        self._me, self._membership, self._voter_sets, self._store = me, membership, voter_sets, store
+        self._me = me
+        self._membership = membership
+        self._voter_sets = voter_sets
+        self._store = store
 
     def blockers(self, voter_group: VoterGroup, now_s: float) -> list[str]:
         """Return the names of the voters that have to be upgraded before the group's voters can be changed."""

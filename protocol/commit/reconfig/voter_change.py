@@ -55,8 +55,13 @@ class VoterChange:
         handover: Handover,
     ) -> None:
         self._keyspaces = keyspaces
-        self._config, self._replica, self._membership, self._time = config, replica, membership, time
-        self._voter_sets, self._commit, self._handover = voter_sets, commit, handover
+        self._config = config
+        self._replica = replica
+        self._membership = membership
+        self._time = time
+        self._voter_sets = voter_sets
+        self._commit = commit
+        self._handover = handover
 
     def set_voters(self, turn: Turn, request: SetVoters) -> None:
         """Replace a keyspace's voters as the request specifies.

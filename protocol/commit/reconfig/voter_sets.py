@@ -29,7 +29,9 @@ class VoterSets:
     def __init__(
         self, me: NodeId, keyspaces: Keyspaces, write_gate: WriteGate, stored_keys: Iterable[bytes]
     ) -> None:
-        self._me, self._keyspaces, self._write_gate = me, keyspaces, write_gate
+        self._me = me
+        self._keyspaces = keyspaces
+        self._write_gate = write_gate
         self._epochs = keyspaces.epochs
         self._activated: set[VoterGroup] = set()
         self.load(stored_keys)

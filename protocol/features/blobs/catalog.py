@@ -118,12 +118,16 @@ class KeyspaceBlobs:
 
     def set_complete(self, blob: Blob) -> None:
         blob.is_complete = blob.has_list = True
-        blob.bytes_held, blob.error, blob.base = blob.size, "", None
+        blob.bytes_held = blob.size
+        blob.error = ""
+        blob.base = None
         self.wanted.pop(blob, None)
 
     def set_damaged(self, blob: Blob, now_s: float) -> None:
         """Record that a chunk of a complete blob is corrupt or has vanished."""
-        blob.is_complete, blob.has_list, blob.bytes_held = False, False, 0
+        blob.is_complete = False
+        blob.has_list = False
+        blob.bytes_held = 0
         if blob.is_needed:
             self._update(blob, now_s)
 
@@ -191,7 +195,9 @@ class KeyspaceBlobs:
             return
         self._unneeded_until_s.pop(blob, None)
         if not blob.is_complete and blob not in self.wanted:
-            self.wanted[blob], blob.progressed_s, blob.error = None, now_s, ""
+            self.wanted[blob] = None
+            blob.progressed_s = now_s
+            blob.error = ""
 
 
 class BlobCatalog(dict[int, KeyspaceBlobs]):

@@ -50,11 +50,12 @@ bytes that follow.
 STEPS_BYTES_MAX = CHUNK_BYTES_MAX + CHUNK_PIECES_MAX * STEP.size
 PLAIN, DEFLATED = b"\0", b"\1"
 
-SAMPLES, SAMPLE_BYTES, SAMPLE_RATIO_MAX = 8, 2048, 0.97
-"""Data is compressed only if `SAMPLES` samples of `SAMPLE_BYTES` each shrink to `SAMPLE_RATIO_MAX` of their size.
 
-This saves the CPU time for media files and archives.
-"""
+# Data is compressed only if `SAMPLES` samples of `SAMPLE_BYTES` each shrink to `SAMPLE_RATIO_MAX` of their size.
+# This saves the CPU time for media files and archives.
+SAMPLES = 8
+SAMPLE_BYTES = 2048
+SAMPLE_RATIO_MAX = 0.97
 
 
 class Decoded(NamedTuple):
@@ -76,7 +77,9 @@ class Basis:
 
     def decode(self, encoded: bytes) -> Decoded | None:
         """Return the original chunk, or None if `encoded` is malformed or describes more data than a chunk holds."""
-        steps, data, has_old_pieces = memoryview(inflate(encoded)), bytearray(), False
+        steps = memoryview(inflate(encoded))
+        data = bytearray()
+        has_old_pieces = False
         for _ in range(CHUNK_PIECES_MAX):
             if len(steps) < STEP.size:
                 break
@@ -191,7 +194,9 @@ def encode(chunk: bytes, checksums: bytes, *, may_compress: bool) -> bytes:
 
 def steps_of(chunk: bytes, known: list[bytes]) -> Iterator[bytes]:
     indexes = {checksum: index for index, checksum in enumerate(known)}
-    first, count, new = 0, 0, bytearray()
+    first = 0
+    count = 0
+    new = bytearray()
     for piece in pieces_of(chunk) if known else [memoryview(chunk)]:
         if (checksum := checksum_of(piece)) not in indexes:
             new += piece
@@ -200,7 +205,9 @@ def steps_of(chunk: bytes, known: list[bytes]) -> Iterator[bytes]:
         else:
             if count or new:
                 yield STEP.pack(first, count, len(new)) + new
-            first, count, new = indexes[checksum], 1, bytearray()
+            first = indexes[checksum]
+            count = 1
+            new = bytearray()
     yield STEP.pack(first, count, len(new)) + new
 
 

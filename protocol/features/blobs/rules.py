@@ -31,7 +31,9 @@ class BlobRules(Component):
     """Decides where blobs can be used, who must hold them, and when the absence of an entry can be trusted."""
 
     def __init__(self, root: StoreComponents, membership: Membership, transactions: Transactions) -> None:
-        self._root, self._membership, self._transactions = root, membership, transactions
+        self._root = root
+        self._membership = membership
+        self._transactions = transactions
         self.heads, self.covers = transactions.committed_store.heads, transactions.committed_store.covers
         self.catalog = BlobCatalog()
 

@@ -31,7 +31,9 @@ class StatePublisher(Component):
         return {DiskChecked: self._on_disk_checked}
 
     def tick(self, turn: Turn) -> None:
-        state, record, now_s = self._root.completeness.state, self._membership.record, turn.now.mono_s
+        state = self._root.completeness.state
+        record = self._membership.record
+        now_s = turn.now.mono_s
         if state is Completeness.CURRENT or self._current_s is None:
             self._current_s = now_s
         if record.forming or now_s <= self._current_s + self._root.config.behind_s:

@@ -50,8 +50,12 @@ class StopCheck:
         shard_map: ShardMap,
         local: LocalReplicas,
     ) -> None:
-        self._root, self._membership, self._voter_sets = root, membership, voter_sets
-        self._map, self._local, self._label_of = shard_map, local, root.cluster.label_of
+        self._root = root
+        self._membership = membership
+        self._voter_sets = voter_sets
+        self._map = shard_map
+        self._local = local
+        self._label_of = root.cluster.label_of
 
     def verdict(self, own: OwnReports, survey: Survey) -> StopVerdict:
         """Judge whether every keyspace, shard and majority stays available, with all writes in `own`."""

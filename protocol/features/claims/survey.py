@@ -103,7 +103,10 @@ class Surveyor(Component):
         router: ShardRequestRouter,
         abstains: Callable[[], bool],
     ) -> None:
-        self._root, self._membership, self._map, self._local = root, membership, shard_map, local
+        self._root = root
+        self._membership = membership
+        self._map = shard_map
+        self._local = local
         self._router = router
         self._abstains = abstains
         self._number = 0
@@ -171,7 +174,9 @@ class Surveyor(Component):
             self._begin(turn)
 
     def _begin(self, turn: Turn) -> None:
-        self._requests, self._next_requests, self._number = self._next_requests, [], self._number + 1
+        self._requests = self._next_requests
+        self._next_requests = []
+        self._number = self._number + 1
         self._checks_links = any(stores.checks_links for stores in self._requests)
         last_pull = self._root.sync_receiver.pulls.last_id
         self._result, self._parts = Survey(defaultdict(dict), [], set(), {}, last_pull), {}
@@ -250,7 +255,9 @@ class Surveyor(Component):
     def _finish(self, turn: Turn) -> None:
         self._map.refresh(turn.now.mono_s)
         result, requests = self._with_own(self._result), self._requests
-        self._requests, self._parts, self._result = [], {}, Survey({}, [], set(), {})
+        self._requests = []
+        self._parts = {}
+        self._result = Survey({}, [], set(), {})
         self._inferred.clear()
         self._router.abandon_head_requests()
         for request in requests:

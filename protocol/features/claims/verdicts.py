@@ -46,8 +46,12 @@ class Claims:
         local: LocalReplicas,
         initial_replicas: InitialReplicas,
     ) -> None:
-        self._root, self._members, self._formation = root, membership.table.members, formation
-        self._map, self._local, self._initial = shard_map, local, initial_replicas
+        self._root = root
+        self._members = membership.table.members
+        self._formation = formation
+        self._map = shard_map
+        self._local = local
+        self._initial = initial_replicas
         self._label_of = root.cluster.label_of
 
     # Ready

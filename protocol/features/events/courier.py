@@ -76,7 +76,9 @@ class Courier(Component):
 
     def tick(self, turn: Turn) -> None:
         if turn.now.mono_s >= self._release_s:
-            held, self._held, self._release_s = self._held, [], inf
+            held = self._held
+            self._held = []
+            self._release_s = inf
             for node, message in held:
                 self.receivers[type(message)](turn, node, message)
 

@@ -100,7 +100,10 @@ class Deliveries(Component):
         replay_buffer: ReplayBuffer,
         first_number: int,
     ) -> None:
-        self._me, self._cluster, self._courier, self._replay_buffer = me, cluster, courier, replay_buffer
+        self._me = me
+        self._cluster = cluster
+        self._courier = courier
+        self._replay_buffer = replay_buffer
         self.old_requesters = OldRequesters(cluster)
         self.busy_responders = BusyResponders()
         self._started_s = inf

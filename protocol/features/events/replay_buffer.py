@@ -235,7 +235,10 @@ class EventCursor:
         takes_permits: bool = False,
         prefix: bytes = b"",
     ) -> None:
-        self._buffer, self._matches, self.is_responder, self.prefix = buffer, matches, is_responder, prefix
+        self._buffer = buffer
+        self._matches = matches
+        self.is_responder = is_responder
+        self.prefix = prefix
         self.takes_permits = takes_permits
         self._resumes = received is not None
         self._received: ReceivedRuns = received or (lambda _: {})

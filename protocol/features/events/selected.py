@@ -125,7 +125,10 @@ class SelectedRequests(Component):
         locate_leaf: Callable[[NodeId, float], LeafPlace | None],
     ) -> None:
         self._locate_leaf = locate_leaf
-        self._run, self._cluster, self._courier, self._issuer = run, cluster, courier, issuer
+        self._run = run
+        self._cluster = cluster
+        self._courier = courier
+        self._issuer = issuer
         self._numbers = count(1)
         self._batches: dict[int, Batch] = {}
         self._due_s = inf

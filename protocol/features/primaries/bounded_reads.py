@@ -30,7 +30,10 @@ class PendingBoundedRead:
     """A bounded-staleness read that is waiting for a response from a sufficiently fresh replica."""
 
     def __init__(self, ref: object, full_key: FullKey, max_lag_ms: int, deadline_s: float) -> None:
-        self.ref, self.full_key, self.max_lag_ms, self.deadline_s = ref, full_key, max_lag_ms, deadline_s
+        self.ref = ref
+        self.full_key = full_key
+        self.max_lag_ms = max_lag_ms
+        self.deadline_s = deadline_s
 
 
 class BoundedReads:

@@ -70,7 +70,9 @@ class Primaries(Component):
         transactions: Transactions,
     ) -> None:
         self._definitions = keyspaces
-        self._config, self._replica, self._write_gate = config, replica, write_gate
+        self._config = config
+        self._replica = replica
+        self._write_gate = write_gate
         self._membership, self._transactions = membership, transactions
         self._timers = Timers()
         self._unicast = Unicast(membership.link_to)

@@ -52,7 +52,10 @@ class Failover:
         membership: Membership,
         unicast: Unicast,
     ) -> None:
-        self._config, self._leases, self._staleness, self._unicast = config, leases, staleness, unicast
+        self._config = config
+        self._leases = leases
+        self._staleness = staleness
+        self._unicast = unicast
         self._transactions, self._membership = transactions, membership
         self._voter_sets, self._committed_store = transactions.voter_sets, transactions.committed_store
         self._serving_fences: dict[int, int] = {}

@@ -113,8 +113,12 @@ class WriteRouter:
         timers: Timers,
         has_primary: Callable[[int], bool],
     ) -> None:
-        self._leases, self._failover, self._unicast = leases, failover, unicast
-        self._transactions, self._timers, self._has_primary = transactions, timers, has_primary
+        self._leases = leases
+        self._failover = failover
+        self._unicast = unicast
+        self._transactions = transactions
+        self._timers = timers
+        self._has_primary = has_primary
         self._me = leases.own.node
         self._last_write_id = first_request_id(leases.own.run)
         self._pending: dict[int, RoutedWrite] = {}

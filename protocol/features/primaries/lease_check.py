@@ -27,7 +27,9 @@ class LeaseCheck:
     """Confirms this node's primary leases with the voters, using one quorum read for many callers."""
 
     def __init__(self, transactions: Transactions, failover: Failover, staleness: Staleness) -> None:
-        self._transactions, self._failover, self._staleness = transactions, failover, staleness
+        self._transactions = transactions
+        self._failover = failover
+        self._staleness = staleness
         self._queued: dict[int, list[LeaseCallback]] = {}
         self._running: set[int] = set()
 

@@ -21,7 +21,9 @@ class LeaseView:
     """Reads primary leases from the local replica. `own` is the lease value that names this process."""
 
     def __init__(self, own: PrimaryLease, committed_store: CommittedStore, membership: Membership) -> None:
-        self.own, self._committed_store, self._membership = own, committed_store, membership
+        self.own = own
+        self._committed_store = committed_store
+        self._membership = membership
 
     def get(self, keyspace: int) -> FencedLease | None:
         """Return the locally stored lease of a keyspace, or None if it is missing or corrupt."""

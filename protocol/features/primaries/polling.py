@@ -54,7 +54,10 @@ class PrimaryPoller:
         membership: Membership,
         unicast: Unicast,
     ) -> None:
-        self._config, self._leases, self._staleness, self._unicast = config, leases, staleness, unicast
+        self._config = config
+        self._leases = leases
+        self._staleness = staleness
+        self._unicast = unicast
         self._failover, self._lease_check = failover, lease_check
         self._transactions, self._membership = transactions, membership
         self._monitored_until_s: dict[int, float] = {}

@@ -29,7 +29,10 @@ class ValueEraser:
     interval_ages = 0.01
 
     def __init__(self, replica: Replica, store: Store, cluster: ClusterView, peer_heads: PeerVectors) -> None:
-        self._replica, self._store, self._cluster, self._peer_heads = replica, store, cluster, peer_heads
+        self._replica = replica
+        self._store = store
+        self._cluster = cluster
+        self._peer_heads = peer_heads
         self._overwritten: dict[FullKey, int] = {}
         """The keys that may have values to erase, with their policy tags. `PlaceholderScan` finds any others."""
 

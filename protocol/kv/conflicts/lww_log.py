@@ -115,7 +115,9 @@ class ConflictLog(Component, MergeObserver):
         sync: SyncReceiver,
         cluster: ClusterView,
     ) -> None:
-        self._keyspaces, self._counter_reset, self._renderer = keyspaces, counter_reset, renderer
+        self._keyspaces = keyspaces
+        self._counter_reset = counter_reset
+        self._renderer = renderer
         self._lww_writer = lww_writer
         self._replica = replica
         self._store = store
@@ -283,7 +285,9 @@ class ConflictLog(Component, MergeObserver):
                 "no conflict is recorded for this key",
                 "peernode kv conflicts lists the recorded conflicts",
             )
-        value, expires_ms, collection = resolve.value, 0, None
+        value = resolve.value
+        expires_ms = 0
+        collection = None
         if resolve.take is not None:
             current = self._replica.newest(full_key)
             if current is not None and current.is_counter and self._replica.is_visible(current, time_ms):

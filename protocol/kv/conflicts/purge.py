@@ -57,7 +57,10 @@ class DeadKeyPurger:
     def __init__(
         self, config: Config, replica: Replica, keyspaces: Keyspaces, store: Store, cluster: ClusterView
     ) -> None:
-        self._replica, self._keyspaces, self._store, self._cluster = replica, keyspaces, store, cluster
+        self._replica = replica
+        self._keyspaces = keyspaces
+        self._store = store
+        self._cluster = cluster
         self._retained_count = deleted_keys_kept(config)
         self._authors = RowAuthors()
         self._remaining: list[int] = []
@@ -82,7 +85,9 @@ class DeadKeyPurger:
 
     def purge_excess(self, turn: Turn, full_key: FullKey, versions: KeyVersions, cutoff_ms: int) -> None:
         """Purge the old tombstones of a key's concurrent versions beyond the newest `DELETED_VERSION_ROWS_KEPT`."""
-        deleted, replica, prefix = versions.deleted, self._replica, version_prefix(full_key)
+        deleted = versions.deleted
+        replica = self._replica
+        prefix = version_prefix(full_key)
         oldest = sorted(deleted, key=lambda name: (deleted[name], name))[:-DELETED_VERSION_ROWS_KEPT]
         unnamed = [name for name in oldest if name not in versions.superseded]
         if not unnamed or not self._enable_gc(turn, SIBLINGS_KEYSPACE):
@@ -198,8 +203,12 @@ class PlaceholderScan:
         purger: DeadKeyPurger,
     ) -> None:
         self._purger = purger
-        self._replica, self._keyspaces, self._store = replica, keyspaces, store
-        self._cluster, self._repair, self._eraser = cluster, repair, eraser
+        self._replica = replica
+        self._keyspaces = keyspaces
+        self._store = store
+        self._cluster = cluster
+        self._repair = repair
+        self._eraser = eraser
         self._remaining: list[int] = []
         self._after: bytes | None = None
         self._scanned_state: object = None

@@ -40,7 +40,9 @@ class SiblingRepair(Component, DataTypeRepair):
         eraser: ValueEraser,
     ) -> None:
         self._superseded, self._eraser = superseded, eraser
-        self._replica, self._store, self._readiness = replica, store, readiness
+        self._replica = replica
+        self._store = store
+        self._readiness = readiness
         self._removed: dict[bytes, list[Entry]] = {}
         """The version rows that this turn has deleted or dropped, by the prefix of their key."""
         self._hidden: dict[FullKey, int] = {}

@@ -48,7 +48,9 @@ class WithheldVersions(Component):
     """Maintains `Replica.withheld`. Its hooks must run after those of `half_syncs`, and before the change feed's."""
 
     def __init__(self, replica: Replica, store: Store, half_syncs: HalfSyncs) -> None:
-        self._replica, self._store, self._half_syncs = replica, store, half_syncs
+        self._replica = replica
+        self._store = store
+        self._half_syncs = half_syncs
         self._checkpoints, self._withheld = replica.versions.checkpoints, replica.withheld
         self._stored = StoredState(WITHHELD_META_KEY)
         stored = StoredState.decode(store.get_meta(WITHHELD_META_KEY), list[tuple[bytes, WithheldVersion]])

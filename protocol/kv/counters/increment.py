@@ -62,7 +62,9 @@ class Counters(Component):
         time: ClusterTime,
         cluster: ClusterView,
     ) -> None:
-        self._replica, self._keyspaces, self._counter_reset = replica, keyspaces, counter_reset
+        self._replica = replica
+        self._keyspaces = keyspaces
+        self._counter_reset = counter_reset
         self._time = time
         self._cluster = cluster
         self._sums = CounterSums(replica, counter_reset, writer_id)
@@ -90,7 +92,9 @@ class Counters(Component):
         if (error := self._check_request(request, keyspace, has_old_members)) is not None:
             return error
         assert isinstance(keyspace, KeyspaceDefinition)
-        full_key, by, limit = (keyspace.id, request.key), request.by, request.existing_below
+        full_key = (keyspace.id, request.key)
+        by = request.by
+        limit = request.existing_below
         newest = self._replica.newest_or_error(full_key)
         if isinstance(newest, RequestError):
             return newest

@@ -77,7 +77,9 @@ class CounterReset(Component, DataTypeRepair):
         peer_heads: PeerVectors,
     ) -> None:
         self._peer_heads = peer_heads
-        self._replica, self._keyspaces, self._store = replica, keyspaces, store
+        self._replica = replica
+        self._keyspaces = keyspaces
+        self._store = store
         self._time = time
         self._cluster = cluster
         self._readiness = readiness

@@ -44,7 +44,9 @@ class StrandedCounters:
         peer_heads: PeerVectors,
         waiting_max: int,
     ) -> None:
-        self._replica, self._store, self._counter_reset = replica, store, counter_reset
+        self._replica = replica
+        self._store = store
+        self._counter_reset = counter_reset
         self._cluster, self._peer_heads = cluster, peer_heads
         self._waiting_max = waiting_max
         self._waiting: dict[bool, set[bytes]] = {}

@@ -62,7 +62,9 @@ class CounterSums:
     """Whether sums are kept between lookups. Tests turn it off to compare the results."""
 
     def __init__(self, replica: Replica, counter_reset: CounterReset, writer_id: bytes) -> None:
-        self._replica, self._counter_reset, self._writer_id = replica, counter_reset, writer_id
+        self._replica = replica
+        self._counter_reset = counter_reset
+        self._writer_id = writer_id
         self._sums: dict[FullKey, CounterSum] = {}
         self._share_count = 0
         self._quota = replica.memory.quota("counter sums", CACHED_SHARES_MAX, lambda: self._share_count)

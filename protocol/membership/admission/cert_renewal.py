@@ -81,7 +81,9 @@ class CertificateRenewal(Component):
     """Requests a shorter certificate chain for this node, and issues such chains to peers."""
 
     def __init__(self, keys: Keys, revocations: Revocations, membership: Membership) -> None:
-        self._keys, self._revocations, self._membership = keys, revocations, membership
+        self._keys = keys
+        self._revocations = revocations
+        self._membership = membership
         self._next_check_s = 0.0
         self._repeat_at_s = 0.0
         self._pause_s = RETRY_INTERVAL_S

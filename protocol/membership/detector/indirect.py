@@ -46,7 +46,10 @@ class IndirectRules:
     """Revises the decisions of the quorum rules. `deadline_s` is when a revision may change by itself."""
 
     def __init__(self, config: Config, dialer: Dialer, table: MemberTable, routes: Routes) -> None:
-        self._config, self._dialer, self._table, self._routes = config, dialer, table, routes
+        self._config = config
+        self._dialer = dialer
+        self._table = table
+        self._routes = routes
         self._reprieves = Reprieves(config, table)
         self._majority_since_s, self._majority_until_s = inf, -inf
         self._alive_count = 0

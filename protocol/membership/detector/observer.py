@@ -89,7 +89,10 @@ class Observer:
         routes: Routes,
         is_reported_failed: Callable[[NodeId], bool],
     ) -> None:
-        self._config, self._dialer, self._table, self._routes = config, dialer, table, routes
+        self._config = config
+        self._dialer = dialer
+        self._table = table
+        self._routes = routes
         self.deadline_s = inf
         """The time by which `check_links` must be called."""
         self.is_isolated = False
@@ -368,7 +371,10 @@ class Observer:
         return sorted(reports, key=lambda report: (report.is_dead, report.subject))[:FAILURE_REPORTS_MAX]
 
     def _mark_alive(self, member: Member, now_s: float) -> None:
-        member.last_seen_s, member.had_contact, member.suspicion, member.silent_answers = now_s, True, None, 0
+        member.last_seen_s = now_s
+        member.had_contact = True
+        member.suspicion = None
+        member.silent_answers = 0
         member.excused_s = 0.0
 
     def _note_dial_answered(self, member: Member, now_s: float) -> None:
@@ -417,7 +423,9 @@ class Observer:
         member.suspicion = Suspicion(reason, evidence, valid_from_s, due_s if can_wait else -inf, is_refused)
 
     def _check_link(self, turn: Turn, member: Member, active: ActiveLink) -> bool:
-        config, now_s, node = self._config, turn.now.mono_s, member.node
+        config = self._config
+        now_s = turn.now.mono_s
+        node = member.node
         after_s = config.probe_after_s
         if now_s >= member.last_seen_s + after_s and self._dialer.is_acknowledged(member.node, now_s):
             after_s = config.probe_acknowledged_s

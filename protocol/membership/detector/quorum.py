@@ -181,7 +181,10 @@ class QuorumDetector(ABC):
     """
 
     def __init__(self, config: Config, me: NodeId, dialer: Dialer, table: MemberTable) -> None:
-        self._config, self._me, self._dialer, self._table = config, me, dialer, table
+        self._config = config
+        self._me = me
+        self._dialer = dialer
+        self._table = table
         self._quorum_since_s: dict[NodeId, float] = {}
         self.reported_s: dict[NodeId, float] = {}
         """Since when peers' heartbeats have reported each member."""

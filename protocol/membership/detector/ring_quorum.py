@@ -42,12 +42,13 @@ GAP_PER_MEMBER_S = 0.0002
 
 It leaves time for other work when hundreds of members fail at once.
 """
-SILENT_FEW, SILENT_STEP, SILENT_MAX = 1 / 8, 1 / 32, 0.45
-"""Thresholds for the fraction of members that are silent.
 
-Above `SILENT_FEW`, a network partition may be starting. A change of at most `SILENT_STEP` counts as stable. From
-`SILENT_MAX` upward, no member is declared dead for silence alone.
-"""
+# Thresholds for the fraction of members that are silent. Above `SILENT_FEW`, a network partition may be starting. A
+# change of at most `SILENT_STEP` counts as stable. From `SILENT_MAX` upward, no member is declared dead for silence
+# alone.
+SILENT_FEW = 1 / 8
+SILENT_STEP = 1 / 32
+SILENT_MAX = 0.45
 
 
 class RingDetector(QuorumDetector):

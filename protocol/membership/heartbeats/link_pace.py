@@ -25,11 +25,15 @@ class LinkPace:
     """The timing of the pings and heartbeats on the link to one peer. `version` is the link's protocol version."""
 
     def __init__(self, config: Config, node: NodeId, active: ActiveLink, version: int) -> None:
-        self._config, self.node, self.active = config, node, active
+        self._config = config
+        self.node = node
+        self.active = active
         self.is_old = version < QUIET_SINCE
         self.spared_from_s = -inf if version >= SPARED_LINKS_SINCE else inf
         self.is_metered = self.is_watched = self.is_chosen_by_peer = False
-        self.ping_s, self.heartbeat_s, self._slack_s = PING_S, QUIET_HEARTBEAT_S, 0.0
+        self.ping_s = PING_S
+        self.heartbeat_s = QUIET_HEARTBEAT_S
+        self._slack_s = 0.0
         self.own_ping_s = PING_S
         """The interval between this node's pings.
 

@@ -100,8 +100,13 @@ class HeartbeatSender:
         reported_s: dict[NodeId, float],
         source: HeartbeatSource,
     ) -> None:
-        self._config, self._me, self.record, self._source = config, me, record, source
-        self._dialer, self._table, self._reported_s = dialer, table, reported_s
+        self._config = config
+        self._me = me
+        self.record = record
+        self._source = source
+        self._dialer = dialer
+        self._table = table
+        self._reported_s = reported_s
         self.timer = RoundTimer(config)
         self.links: dict[LinkId, LinkPace] = {}
         self._standing, self._rows_digest = Standing(), b""
@@ -234,7 +239,10 @@ class HeartbeatSender:
         has_changed, self._rows_digest = self._review(reports, now_s), payload.digests[1]
         is_full = self._is_full(now_s)
         authors = {NodeId(head[0]) for head in (*payload.heads, *payload.streams)}
-        asked, told, routine, pinged = [], [], [], []
+        asked = []
+        told = []
+        routine = []
+        pinged = []
         for pace in self.links.values():
             is_fast = not pace.is_metered and (is_full or now_s < pace.active.since_s + NEW_LINK_S)
             if has_changed or is_fast or pace.needs_asking(now_s):

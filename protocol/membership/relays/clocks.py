@@ -53,8 +53,12 @@ class SharedClocks(Component):
 
     def __init__(self, time: ClusterTime, membership: Membership, roster: Roster, protocol_max: int) -> None:
         self._protocol_max = protocol_max
-        self._time, self._membership, self._roster = time, membership, roster
-        self._dialer, self._routes, self._table = membership.dialer, membership.routes, membership.table
+        self._time = time
+        self._membership = membership
+        self._roster = roster
+        self._dialer = membership.dialer
+        self._routes = membership.routes
+        self._table = membership.table
         self._received: dict[NodeId, dict[NodeId, DistantClock]] = {}
         self._sent: dict[NodeId, list[DistantClock]] = {}
         """What each direct peer that understands `DistantClocks` has been told on its current link."""

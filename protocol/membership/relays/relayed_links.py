@@ -70,7 +70,10 @@ class RelayedLinks(Component):
     """Both roles in a relayed link: that of an end, and that of the relay."""
 
     def __init__(self, config: Config, keys: Keys, run: int, membership: Membership) -> None:
-        self._config, self._keys, self._run, self._membership = config, keys, run, membership
+        self._config = config
+        self._keys = keys
+        self._run = run
+        self._membership = membership
         self._dialer, self._overlay = membership.dialer, membership.dialer.overlay
         self._pending: dict[NodeId, PendingRequest] = {}
         self._joining: dict[NodeId, tuple[LinkId, float]] = {}
@@ -133,7 +136,9 @@ class RelayedLinks(Component):
         They are chosen from the next two members in the order of ids. A member that does not pass on writes would
         break this ring, but may hold writes of its own, so it sorts last.
         """
-        members, me, routes = self._membership.table.members, self._keys.node_id, self._overlay.routes
+        members = self._membership.table.members
+        me = self._keys.node_id
+        routes = self._overlay.routes
         if self._config.is_witness or all(members[node].record.passes_on_writes for node in routes.values()):
             return set()
         ring = sorted(

@@ -46,7 +46,9 @@ class Routes:
     """Holds the contacts of this node's direct peers, and derives `Overlay.routes` from them."""
 
     def __init__(self, config: Config, me: tuple[NodeId, int], dialer: Dialer, table: MemberTable) -> None:
-        self._config, self._dialer, self._table = config, dialer, table
+        self._config = config
+        self._dialer = dialer
+        self._table = table
         self._me, self._run = me
         self.peer_contacts: dict[NodeId, PeerContacts] = {}
         self._sent: dict[LinkId, Neighbors] = {}

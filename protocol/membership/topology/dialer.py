@@ -109,7 +109,9 @@ class Dialer:
     """Tracks all links of this node and schedules its dials. `rng` supplies the jitter."""
 
     def __init__(self, config: Config, me: NodeId, rng: Random) -> None:
-        self._config, self._me, self._rng = config, me, rng
+        self._config = config
+        self._me = me
+        self._rng = rng
         self.own_address = config.address
         """This node's current advertised address."""
         self.was_behind_nat = False

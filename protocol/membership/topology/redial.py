@@ -29,10 +29,15 @@ class RedialPolicy:
     """Schedules the `Dialer`'s next dial to a member. `rng` supplies the jitter."""
 
     def __init__(self, config: Config, dialer: Dialer, table: MemberTable, rng: Random) -> None:
-        self._config, self._dialer, self._table, self._rng = config, dialer, table, rng
+        self._config = config
+        self._dialer = dialer
+        self._table = table
+        self._rng = rng
 
     def on_dial_failed(self, node: NodeId, outcome: DialOutcome, now_s: float) -> None:
-        config, dialer, member = self._config, self._dialer, self._table.find(node)
+        config = self._config
+        dialer = self._dialer
+        member = self._table.find(node)
         backoff_max_s = config.redial_stalled_s if outcome is DialOutcome.STALLED else config.redial_max_s
         is_rejected = outcome in REJECTIONS
         if member is None:

@@ -23,7 +23,10 @@ class DatabaseReport:
     def __init__(
         self, rules: IgnoreRules, state_db: StateDb, store: VersionStore, log: Callable[[str], None]
     ) -> None:
-        self._rules, self._state_db, self._store, self._log = rules, state_db, store, log
+        self._rules = rules
+        self._state_db = state_db
+        self._store = store
+        self._log = log
         self._changes: dict[bytes, bytes] = {}
         """For each skipped database file, the id of the cluster's version, which is empty for a delete."""
         self._warned: list[str] = []

@@ -123,7 +123,9 @@ class FileHasher:
     """
 
     def __init__(self, directory: SyncedDirectory, path: bytes, signature: StatSignature) -> None:
-        self._directory, self.path, self.signature = directory, path, signature
+        self._directory = directory
+        self.path = path
+        self.signature = signature
         self._chunks: list[Chunk] = []
         self.offset = 0
 
@@ -182,7 +184,9 @@ class LargeFileReader:
     """
 
     def __init__(self, directory: SyncedDirectory, state_db: StateDb, now_ms: Callable[[], int]) -> None:
-        self._directory, self._state_db, self._now_ms = directory, state_db, now_ms
+        self._directory = directory
+        self._state_db = state_db
+        self._now_ms = now_ms
         self._began_ms = state_db.meta.get("scrub_began_ms", 0)
         self._hashers = self._hashers_from(state_db.meta.get("scrub_position", PASS_END))
         self._save_s = 0.0
@@ -231,7 +235,10 @@ class FileScrubber:
     def __init__(
         self, directory: SyncedDirectory, state_db: StateDb, store: DirectoryStore, blobs: Blobs | None
     ) -> None:
-        self._directory, self._state_db, self._store, self._blobs = directory, state_db, store, blobs
+        self._directory = directory
+        self._state_db = state_db
+        self._store = store
+        self._blobs = blobs
         self._unconfirmed: list[bytes] = []
         """The large files whose chunks have not been looked up in this round."""
         self._remaining: list[bytes] = []

@@ -70,7 +70,9 @@ class SyncedDirectory:
     """
 
     def __init__(self, root: Path, node: str, file_bytes_max: int = SYNCED_FILE_DEFAULT_BYTES) -> None:
-        self.root, self._node, self.file_bytes_max = root, node, file_bytes_max
+        self.root = root
+        self._node = node
+        self.file_bytes_max = file_bytes_max
         self._large_contents: dict[bytes, tuple[StatSignature, LargeContent]] = {}
         self._unsynced: set[bytes] = set()
         self._synced_ahead: dict[bytes, tuple[StatSignature, PathState] | OSError] = {}

@@ -34,7 +34,9 @@ class FileWatcher:
     """
 
     def __init__(self, directory: SyncedDirectory, wake: Callable[[], None]) -> None:
-        self._directory, self._root, self._wake = directory, os.fsencode(directory.root), wake
+        self._directory = directory
+        self._root = os.fsencode(directory.root)
+        self._wake = wake
         self.changed_paths: set[bytes] = set()
         self.needs_full_scan, self.inotify_error = True, ""
         self.unreadable: dict[bytes, str] = {}
@@ -49,7 +51,9 @@ class FileWatcher:
 
     def walk(self, ignore_rules: IgnoreRules) -> Iterator[tuple[bytes, StatSignature]]:
         """Yield all paths that are synchronized, and renew the watches and `unreadable`."""
-        self.needs_full_scan, watched, unreadable = False, set[int](), dict[bytes, str]()
+        self.needs_full_scan = False
+        watched = set[int]()
+        unreadable = dict[bytes, str]()
         for path, signature in walk(
             self._root, ignore_rules, unreadable, lambda prefix: watched.add(self._watch(prefix))
         ):

@@ -143,7 +143,9 @@ class Archive:
     """
 
     def __init__(self, path: Path, age_s: float, log: Callable[[str], None]) -> None:
-        self.path, self.age_s, self._log = path, age_s, log
+        self.path = path
+        self.age_s = age_s
+        self._log = log
         self.problem = self.loss = self._last_logged = ""
         self._pins = Pins(0)
         self._files: dict[Usage, dict[str, ArchiveFile]] = {usage: {} for usage in Usage}
@@ -399,7 +401,9 @@ def read_segment(
     path: Path, match: re.Match[str], names: Container[str], damaged: list[Path]
 ) -> Iterator[ArchivedVersion]:
     """Yield the versions in one segment of the archive `path`, whose files are `names`."""
-    segment, added_ms, offset = path / match[0], int(match[1]) // 10**6, int(match[2])
+    segment = path / match[0]
+    added_ms = int(match[1]) // 10**6
+    offset = int(match[2])
     try:
         with segment.open("rb") as file:
             header, length = file.read(offset), os.fstat(file.fileno()).st_size

@@ -26,7 +26,9 @@ class VersionKeeper:
     """
 
     def __init__(self, archive: Archive, directory: SyncedDirectory, large: LargeFiles) -> None:
-        self._archive, self._directory, self._large = archive, directory, large
+        self._archive = archive
+        self._directory = directory
+        self._large = large
         self._versions: dict[bytes, tuple[KeptVersion, bytes]] = {}
         self._moves: dict[bytes, PathState] = {}
         self._only_copies: set[bytes] = set()
@@ -34,7 +36,9 @@ class VersionKeeper:
         """The content that was copied for each path whose replacement has yet to succeed."""
 
     def begin_batch(self) -> None:
-        self._versions, self._moves, self._only_copies = {}, {}, set()
+        self._versions = {}
+        self._moves = {}
+        self._only_copies = set()
 
     def prepare_large(
         self,
@@ -83,7 +87,9 @@ class VersionKeeper:
         Call this before the edit is sent, because the daemon may drop the old content afterwards. If the copy
         fails, the failure is reported and the edit can still be sent. Raises TransferPending while the copy runs.
         """
-        summary, archive, content = overwritten.summary, self._archive, overwritten.large_content
+        summary = overwritten.summary
+        archive = self._archive
+        content = overwritten.large_content
         if not archive.age_s or not content or summary.large_size > OVERWRITTEN_FILE_BYTES_MAX:
             return
         try:

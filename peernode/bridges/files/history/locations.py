@@ -34,7 +34,9 @@ class HistoryHome:
     """Maintains the history of the resolved directory `root` across renames, and expires unmaintained histories."""
 
     def __init__(self, root: Path, source: str, log: Callable[[str], None]) -> None:
-        self._root, self._source, self._log = root, source, log
+        self._root = root
+        self._source = source
+        self._log = log
         self._path, self._next_s = archive_path(root), -math.inf
 
     def mistaken_for(self) -> str | None:

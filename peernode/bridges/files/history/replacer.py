@@ -36,7 +36,10 @@ class Replacer:
         *,
         is_undo: bool,
     ) -> None:
-        self.directory, self._archive, self._node, self._bar = directory, archive, node, bar
+        self.directory = directory
+        self._archive = archive
+        self._node = node
+        self._bar = bar
         self._clock, self._is_undo = clock, is_undo
         self._kept_bytes = 0
         """What this command has kept. It must not displace that with what it keeps next."""

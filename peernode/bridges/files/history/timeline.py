@@ -29,7 +29,9 @@ class Timeline:
     """Describes the versions that a bridge replaces, with the period in which each was current."""
 
     def __init__(self, root: Path, state_db: StateDb, clock: ClusterClock) -> None:
-        self._root, self._state_db, self._clock = root, state_db, clock
+        self._root = root
+        self._state_db = state_db
+        self._clock = clock
         self._replaced_ms: dict[tuple[bytes, bytes], int] = {}
         """When each change was replaced, by (path, change id).
 

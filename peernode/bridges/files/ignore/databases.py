@@ -85,7 +85,9 @@ class Databases:
         """
         if all(map(self._has_bridge, self._managed)):
             return False
-        paths, self.skipped, self._managed = self.skipped, set(), set()
+        paths = self.skipped
+        self.skipped = set()
+        self._managed = set()
         for path in paths:
             self.is_managed(path)
         return True

@@ -52,7 +52,9 @@ class LargeFiles:
     """
 
     def __init__(self, bridge: Bridge, directory: SyncedDirectory, state_db: StateDb) -> None:
-        self._bridge, self._directory, self._state_db = bridge, directory, state_db
+        self._bridge = bridge
+        self._directory = directory
+        self._state_db = state_db
         self._pools: dict[tuple[bool, bool], TransferPool] = defaultdict(
             partial(TransferPool, bridge.node, bridge.keyspace, self._on_done)
         )

@@ -42,7 +42,9 @@ class Transfer:
     """
 
     def __init__(self, path: bytes, size: int, *goal: object) -> None:
-        self.path, self.size, self.goal = path, size, (type(self), *goal)
+        self.path = path
+        self.size = size
+        self.goal = (type(self), *goal)
         self.created_s = time.monotonic()
         self.bytes_done = 0
         self.is_done = False
@@ -87,7 +89,9 @@ class Upload(Transfer):
         self, path: bytes, directory: SyncedDirectory, signature: StatSignature, growth_bytes: int
     ) -> None:
         super().__init__(path, size_of(signature), signature)
-        self._directory, self._signature, self._growth_bytes = directory, signature, growth_bytes
+        self._directory = directory
+        self._signature = signature
+        self._growth_bytes = growth_bytes
 
     def run(self, blobs: Blobs, held: ExitStack, wait_s: float) -> bool:
         upload = held.enter_context(blobs.upload(self._growth_bytes))
@@ -166,7 +170,9 @@ class LocalCopy(Transfer):
         open_directory: DirectoryOpener,
     ) -> None:
         super().__init__(path, size_of(signature), signature)
-        self._directory, self._signature, self._open_directory = directory, signature, open_directory
+        self._directory = directory
+        self._signature = signature
+        self._open_directory = open_directory
 
     def run(self, blobs: Blobs, held: ExitStack, wait_s: float) -> bool:
         self.staged = stage(held, self._open_directory)
@@ -186,7 +192,9 @@ class TransferPool:
     """
 
     def __init__(self, node: Client, keyspace: str, on_done: Callable[[Transfer], None]) -> None:
-        self._node, self._keyspace, self._on_done = node, keyspace, on_done
+        self._node = node
+        self._keyspace = keyspace
+        self._on_done = on_done
         self._queue: PriorityQueue[tuple[float, int, Transfer]] = PriorityQueue()
         self._threads: list[threading.Thread] = []
 

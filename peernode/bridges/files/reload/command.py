@@ -31,7 +31,9 @@ class Reloader:
     """Runs the reload command, one instance at a time. If files arrive meanwhile, it runs once more."""
 
     def __init__(self, command: list[str], state_db: StateDb, bridge: Bridge) -> None:
-        self._command, self._state_db, self._bridge = command, state_db, bridge
+        self._command = command
+        self._state_db = state_db
+        self._bridge = bridge
         self._process_tree, self._loop_detector = ProcessTree(), ReloadLoopDetector(bridge)
         self._child: subprocess.Popen[bytes] | None = None
         self._due_s = self._latest_s = math.inf

@@ -32,7 +32,9 @@ File times lag the clock by a few milliseconds, and a server that the command si
 exits.
 """
 UNDELAYED_ECHOES = 1
-FIRST_DELAY_S, DELAY_FACTOR, DELAY_S_MAX = 5.0, 6, 3600.0
+FIRST_DELAY_S = 5.0
+DELAY_FACTOR = 6
+DELAY_S_MAX = 3600.0
 
 
 class ReloadRun:
@@ -115,7 +117,9 @@ class ReloadLoopDetector:
         A bridge of version 0.2 publishes no change ids, and is recognized by a report without `problems`. Its
         command is assumed to write the same paths as the local one.
         """
-        node, keyspace, outputs = self._bridge.node, self._bridge.keyspace, self.outputs
+        node = self._bridge.node
+        keyspace = self._bridge.keyspace
+        outputs = self.outputs
         values = (item.value or b"" for item in node.scan(self._prefix, keyspace=REPORTS_KEYSPACE))
         ids = {value[at : at + ID_BYTES] for value in values for at in range(0, len(value), ID_BYTES)}
         old_nodes = {

@@ -34,7 +34,9 @@ class GrantedSubdirectories:
     def __init__(
         self, bridge: Bridge, directory: SyncedDirectory, state_db: StateDb, ignore_rules: IgnoreRules
     ) -> None:
-        self._bridge, self._root, self._state_db = bridge, directory.root, state_db
+        self._bridge = bridge
+        self._root = directory.root
+        self._state_db = state_db
         self._ignore_rules = ignore_rules
         self._may_ask = not (bridge.is_read_only or bridge.is_on_leaf)
         names = (name for name, value in state_db.meta.items() if value and name.startswith(PAUSED))

@@ -26,7 +26,9 @@ MOUNT_TABLE = "/proc/self/mountinfo"
 NOT_MOUNTED = ""
 
 STATX = getattr(ctypes.CDLL(None), "statx", None)
-AT_FDCWD, AT_SYMLINK_NOFOLLOW, STATX_BTIME = -100, 0x100, 0x800
+AT_FDCWD = -100
+AT_SYMLINK_NOFOLLOW = 0x100
+STATX_BTIME = 0x800
 STATX_FIELDS = struct.Struct("=I76xqI164x")
 """The members stx_mask and stx_btime of struct statx."""
 
@@ -39,7 +41,9 @@ class VolumeMonitor:
     """
 
     def __init__(self, directory: SyncedDirectory, state_db: StateDb) -> None:
-        self._directory, self._state_db, self._root = directory, state_db, os.fsencode(directory.root)
+        self._directory = directory
+        self._state_db = state_db
+        self._root = os.fsencode(directory.root)
         self._table = MountTable()
         self._checked: tuple[dict[bytes, str], dict[bytes, str]] | None = None
         self.blocked: dict[bytes, str] = {}

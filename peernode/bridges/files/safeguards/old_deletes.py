@@ -58,7 +58,9 @@ class DirectoryStore(VersionStore):
         pack = pack_without_owner if is_on_leaf else pack_file_version
         super().__init__(node, keyspace, is_valid_body, pack, unpack_file_version, prefix)
         self.is_on_leaf, self._granted_subdirectories = is_on_leaf, granted_subdirectories
-        self._name, self._state_db, self._is_read_only = name, state_db, is_read_only
+        self._name = name
+        self._state_db = state_db
+        self._is_read_only = is_read_only
         plain = file_version_store(node, keyspace, prefix)
         self.forgotten = ForgottenDeletes(node, keyspace, plain, PathState())
         self._horizons = VersionStore(node, keyspace, lambda body: body is None)

@@ -101,7 +101,10 @@ class RestoreDetector:
         forgotten: ForgottenDeletes,
     ) -> None:
         self._forgotten = forgotten
-        self._synced_dir, self._state_db, self._log, self._recheck = directory, state_db, log, recheck
+        self._synced_dir = directory
+        self._state_db = state_db
+        self._log = log
+        self._recheck = recheck
         self._observed: dict[bytes, ObservedChange] = {}
         self._waiting: set[bytes] = set()
         """Paths whose change may be part of a restore, and has not been merged yet."""

@@ -39,14 +39,19 @@ class RootMonitor:
         ignore_rules: IgnoreRules,
         on_return: Callable[[Distrust], None],
     ) -> None:
-        self._bridge, self._directory, self._state_db, self._volumes = bridge, directory, state_db, volumes
+        self._bridge = bridge
+        self._directory = directory
+        self._state_db = state_db
+        self._volumes = volumes
         self._ignore_rules, self._on_return = ignore_rules, on_return
         self.pause_reason, self.is_emptied = "", False
         self._is_refilling = False
 
     def check(self) -> bool:
         """Return whether the root directory is usable: present, readable and not suddenly empty."""
-        state_db, root, self.is_emptied = self._state_db, self._directory.root, False
+        state_db = self._state_db
+        root = self._directory.root
+        self.is_emptied = False
         try:
             identity = {"inode": root.stat().st_ino % (1 << 63), "born_ns": birth_time_ns(os.fsencode(root))}
             volume = self._volumes.root_volume_id()
@@ -67,11 +72,9 @@ class RootMonitor:
             self._is_refilling = False
         elif is_replaced or not self._is_refilling:
             state_db.set_meta("was_empty", True)
-            self.pause_reason, self.is_emptied, was_empty = (
-                pause_message(root, "empty"),
-                not is_replaced,
-                True,
-            )
+            self.pause_reason = pause_message(root, "empty")
+            self.is_emptied = not is_replaced
+            was_empty = True
             self._is_refilling = self.is_emptied and self._is_asked_to_refill()
             if not self._is_refilling:
                 return False

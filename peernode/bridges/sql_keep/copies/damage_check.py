@@ -67,7 +67,9 @@ class Check:
     """One check of the state that `file` has now. The constructor raises sqlite3.Error."""
 
     def __init__(self, file: SqliteFile, fence: int) -> None:
-        self.checksums, self.total, self.fence = file.checksums, file.checksums.total, fence
+        self.checksums = file.checksums
+        self.total = file.checksums.total
+        self.fence = fence
         self.size, self.took_s = file.page_count * file.page_bytes, 0.0
         self.judgement: Judgement | None = None
         self._cancelled, self._ended = threading.Event(), threading.Event()

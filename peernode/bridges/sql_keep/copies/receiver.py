@@ -130,7 +130,9 @@ class Receiver(Collector):
 
     def __init__(self, collection: Collection, copy: SoleCopy, source: Source, bar: ProgressBar) -> None:
         super().__init__(collection)
-        self._copy, self._source, self._bar = copy, source, bar
+        self._copy = copy
+        self._source = source
+        self._bar = bar
         self._copies[copy.keyspace] = copy
 
     def close(self) -> None:

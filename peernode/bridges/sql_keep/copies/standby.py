@@ -81,7 +81,10 @@ class LocalCopy:
         is_receive_only: bool = False,
         reports: RecentReports | None = None,
     ) -> None:
-        self._bridge, self.file, self._page_store, self._reports = bridge, file, page_store, reports
+        self._bridge = bridge
+        self.file = file
+        self._page_store = page_store
+        self._reports = reports
         self.history = HistoryRecorder(file, history_s, bridge.log, bridge.clock)
         self._writer_name = None if is_receive_only else bridge.name
         """The name under which this copy may have published versions."""
@@ -189,7 +192,9 @@ class LocalCopy:
 
         Before the first copy is complete, the cluster has no version, and the new file is used instead.
         """
-        file, quiet, name = self.file, QuietPeriod(self.file.path), self.file.path.name
+        file = self.file
+        quiet = QuietPeriod(self.file.path)
+        name = self.file.path.name
         # A stopping copy writes no new file, and the waits of a collector's copies would add up.
         while not (quiet.is_reached() or (self._bridge.is_stopped and self._writer_name is None)):
             time.sleep(0.05)
@@ -199,7 +204,9 @@ class LocalCopy:
         if self.is_source and (saved := self._save_unpublished()):
             self._bridge.log(f"the last transactions of {name} were not replicated; they are in {saved}")
         self.history.detach()
-        moved, was_source, self.is_source = file.move_aside(), self.is_source, False
+        moved = file.move_aside()
+        was_source = self.is_source
+        self.is_source = False
         if (not head.is_whole and head.writer == self._writer_name) if head else not self._snapshots:
             if moved:
                 rename(moved, file.path)
@@ -281,7 +288,9 @@ class LocalCopy:
         ):  # a writer must not wait for a sync
             with replace_file(self._sidecar, temporary, mode=0o666, is_synced=False) as file:
                 file.write(content)
-        self._snapshots, self._is_checkpointed, self._saved_bookmark = snapshots, is_checkpointed, bookmark
+        self._snapshots = snapshots
+        self._is_checkpointed = is_checkpointed
+        self._saved_bookmark = bookmark
 
     def follow(self, head: FileHead, *, quorum: bool = False) -> bool:
         """Update the local file to `head` or later. Return whether this node could continue writing from `head`.
@@ -295,7 +304,9 @@ class LocalCopy:
         if was_writer and (self.is_source or (not head.is_whole and file.has_data)):
             self.is_source = True
             return True
-        self.is_source, self.published_head, self.superseded_path = False, None, None
+        self.is_source = False
+        self.published_head = None
+        self.superseded_path = None
         is_held_back = self._would_go_back(head)
         self._report_saved_states()
         if is_held_back:
@@ -499,7 +510,9 @@ class LocalCopy:
         """
         in_wal = self.file.wal_pages()
         if not all(number in in_wal for number in patch.checksums if number <= head.pages):
-            self.is_source, self.published_head, self.file.is_overwritten = True, head, True
+            self.is_source = True
+            self.published_head = head
+            self.file.is_overwritten = True
             self.file.check()
 
     def _replay(self, patch: PagePatch, ancestor: FileSnapshot, head: FileHead) -> bool:

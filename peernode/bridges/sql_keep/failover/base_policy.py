@@ -30,7 +30,9 @@ class BasePolicy:
     """
 
     def __init__(self, bridge: Bridge, file: SqliteFile, page_store: PageStore) -> None:
-        self._bridge, self._file, self._page_store = bridge, file, page_store
+        self._bridge = bridge
+        self._file = file
+        self._page_store = page_store
 
     def suits_changes(self, head: FileHead) -> bool:
         """Return whether the file's new changes are cheaper to publish as a full copy than through the log."""

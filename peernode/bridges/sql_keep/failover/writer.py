@@ -45,7 +45,10 @@ class PageShipper:
     def __init__(
         self, bridge: Bridge, local: LocalCopy, page_store: PageStore, head: FileHead | None, fence: int
     ) -> None:
-        self._bridge, self._local, self._file, self._page_store = bridge, local, local.file, page_store
+        self._bridge = bridge
+        self._local = local
+        self._file = local.file
+        self._page_store = page_store
         total = self._file.checksums.total
         initial_head = FileHead(
             fence, bridge.name, self._file.page_bytes, self._file.mode, total=total, first_total=total

@@ -30,7 +30,9 @@ class FileScan:
     """
 
     def __init__(self, page_bytes: int) -> None:
-        self.page_bytes, self.checksums, self.first_page = page_bytes, array("Q"), b""
+        self.page_bytes = page_bytes
+        self.checksums = array("Q")
+        self.first_page = b""
         self._hashes: list[bytes] = []
         self._due_s = 0.0
 
@@ -57,7 +59,9 @@ class FileScan:
         `validate` is called now and then, and after the last read. It raises NoSnapshot to abandon the scan.
         """
         began_cpu_s, size = time.thread_time(), os.fstat(file).st_size
-        known_blocks, index, has_changed = len(self._hashes), 0, False
+        known_blocks = len(self._hashes)
+        index = 0
+        has_changed = False
         try:
             while block := os.pread(file, BLOCK_BYTES, index * BLOCK_BYTES):
                 has_changed |= self._take_block(index, block, recent if known_blocks else None)

@@ -53,7 +53,9 @@ class FormerFiles:
     """
 
     def __init__(self, path: Path, record: Path | None) -> None:
-        self._path, self._record, self._boot_id = path, record, ""
+        self._path = path
+        self._record = record
+        self._boot_id = ""
         self._current: FileId | None = None
         self._descriptors: dict[FileId, int] = {}
         self._inherited: set[FileId] = set()

@@ -72,8 +72,12 @@ class PassiveFile:
     """
 
     def __init__(self, path: Path, former_record: Path | None = None) -> None:
-        self.path, self.checksums, self.changed = path, PageChecksums(), PageSet()
-        self.first_page, self.mode, self.has_snapshot = b"", 0, False
+        self.path = path
+        self.checksums = PageChecksums()
+        self.changed = PageSet()
+        self.first_page = b""
+        self.mode = 0
+        self.has_snapshot = False
         self.obstacle: Obstacle | None = None
         """Why the last attempt to take a snapshot has failed, or None if it has succeeded."""
         self.mark: FileMark | None = None
@@ -145,7 +149,9 @@ class PassiveFile:
                 obstacle if time.monotonic() >= self._failure_since_s + LASTING_S else Obstacle.BUSY
             )
         else:
-            self.obstacle, self._failure, self.has_snapshot = None, None, True
+            self.obstacle = None
+            self._failure = None
+            self.has_snapshot = True
         finally:
             self.former.refresh()
 
@@ -250,7 +256,9 @@ class PassiveFile:
             self._absent_since_s = self._absent_since_s or time.monotonic()
             if time.monotonic() < self._absent_since_s + LASTING_S:  # it may be about to be replaced
                 raise NoSnapshot
-            self.checksums, self.first_page, self.is_suspect = PageChecksums(), b"", True
+            self.checksums = PageChecksums()
+            self.first_page = b""
+            self.is_suspect = True
 
     def _follow(self, follower: WalFollower, wal: WalFile | None, end: WalEnd | None, stamp: Stamp) -> bool:
         """Update the snapshot from the WAL's new commits. Return False if the file has to be scanned instead."""

@@ -120,7 +120,9 @@ class WalHolder:
     def _stop_counting(self) -> None:
         if self._inotify is not None:
             self._inotify.close()
-        self._inotify, self._fed_s, self._connections = None, time.monotonic(), 0
+        self._inotify = None
+        self._fed_s = time.monotonic()
+        self._connections = 0
 
 
 def hold(path: Path) -> None:

@@ -242,7 +242,9 @@ class WalFollower:
     def __init__(self, recent: RecentPages, listener: ProgressListener) -> None:
         self._recent, self._listener = recent, listener
         self.end: WalEnd | None = None
-        self.written, self.page_count, self.first_page = PageMap(), 0, b""
+        self.written = PageMap()
+        self.page_count = 0
+        self.first_page = b""
         self.frames = PageMap()
         """For each page that the WAL holds, the index of its latest frame."""
 

@@ -69,7 +69,9 @@ class WriteWatcher:
         """Point the inotify watches at the files that have the database's names now. Call this before each check."""
         if self._listener is None:
             return
-        inotify, watches, self._is_watching = self._listener.inotify, set[int](), True
+        inotify = self._listener.inotify
+        watches = set[int]()
+        self._is_watching = True
         for path, mask in self._masks.items():
             try:
                 watches.add(inotify.add_watch(os.fsencode(path), mask))

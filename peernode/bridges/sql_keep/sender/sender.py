@@ -107,7 +107,10 @@ class Sender:
     def __init__(
         self, bridge: Bridge, file: PassiveFile, store: SentStore, random: Random, *, may_take_over: bool
     ) -> None:
-        self._bridge, self._file, self._store, self._random = bridge, file, store, random
+        self._bridge = bridge
+        self._file = file
+        self._store = store
+        self._random = random
         self._files = SenderFiles(file.path)
         self._spool = Spool(file, self._files.temporary("spool"))
         self._uploader = ImageUploader(file, self._spool)
@@ -251,7 +254,9 @@ class Sender:
                     item for item in batch if (at := position_of(item.key, item.value)) and is_obsolete(*at)
                 )
             )
-            self._confirmed_fence, self._question_due_s, self._question_delay_s = latest.fence, now_s, 0.0
+            self._confirmed_fence = latest.fence
+            self._question_due_s = now_s
+            self._question_delay_s = 0.0
 
     def _publish(self, latest: Edition | None, editions: list[Edition]) -> str:
         log = self._open_log(latest)
@@ -386,7 +391,9 @@ class Sender:
 
     def _append(self, log: OpenLog, read: PageReader) -> None:
         """Write the changed pages to the log. After a write with an unknown outcome, the log is not continued."""
-        file, commit, remaining = self._file, self._commit(), len(self._file.changed)
+        file = self._file
+        commit = self._commit()
+        remaining = len(self._file.changed)
         numbers = with_progress(file.changed, remaining, file.page_bytes, "storing", file.on_progress)
         while True:
             pages = {number: read(number) for number in islice(numbers, record_pages_max(file.page_bytes))}

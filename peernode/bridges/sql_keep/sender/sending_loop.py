@@ -84,7 +84,9 @@ class SendingLoop:
     """
 
     def __init__(self, bridge: Bridge, file: PassiveFile, bar: ProgressBar, may_take_over: bool) -> None:
-        self._bridge, self._file, self._may_take_over = bridge, file, may_take_over
+        self._bridge = bridge
+        self._file = file
+        self._may_take_over = may_take_over
         store = SentStore(bridge.node, bridge.keyspace)
         self._sender = Sender(bridge, file, store, SystemRandom(), may_take_over=may_take_over)
         self._sent = SentReporter(bridge.node, bridge.keyspace, store)
@@ -93,7 +95,9 @@ class SendingLoop:
         self._keys = KeyspaceWatcher(bridge)
         self._reporter = Reporter(bridge, file, bar, self._describe, stores_version=False)
         self._has_keyspace = self._has_started = False
-        self._due_s, self._audit_due_s, self._current_s = 0.0, 0.0, time.monotonic()
+        self._due_s = 0.0
+        self._audit_due_s = 0.0
+        self._current_s = time.monotonic()
         self._report_due_s = 0.0
         self._stepped_total: int | None = None
         """The checksum of the snapshot that this process has last tried to send."""
@@ -206,7 +210,9 @@ class SendingLoop:
             self._sent.note_sent(self._stepped_total, looked_s)
 
     def _send(self) -> None:
-        bridge, self._awaited, self._report_due_s = self._bridge, None, 0.0
+        bridge = self._bridge
+        self._awaited = None
+        self._report_due_s = 0.0
         try:
             self._awaited = self._sender.step(time.monotonic())
         except NoSnapshot as overwritten:

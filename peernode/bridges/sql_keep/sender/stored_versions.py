@@ -35,7 +35,10 @@ class StoredVersions:
     """Reads the versions in the `keyspace` of a sender. The names of temporary files begin with the path `prefix`."""
 
     def __init__(self, node: Client, keyspace: str, prefix: Path, listener: ProgressListener) -> None:
-        self._node, self._keyspace, self._prefix, self._listener = node, keyspace, prefix, listener
+        self._node = node
+        self._keyspace = keyspace
+        self._prefix = prefix
+        self._listener = listener
 
     def differing_pages(self, store: SentStore, head: FileHead, local: PageChecksums) -> PageSet | None:
         """Return the numbers of the pages in which the version `head` differs from the checksums `local`.

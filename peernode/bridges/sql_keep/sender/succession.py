@@ -48,7 +48,10 @@ class Succession:
     def __init__(
         self, bridge: Bridge, file: PassiveFile, store: SentStore, spool: Spool, *, may_take_over: bool
     ) -> None:
-        self._bridge, self._file, self._store, self._spool = bridge, file, store, spool
+        self._bridge = bridge
+        self._file = file
+        self._store = store
+        self._spool = spool
         self.may_take_over, self.is_admitted = may_take_over, False
         self._files, owner = SenderFiles(file.path), f"{bridge.cluster_id} {bridge.keyspace}"
         self.state = self._files.load_for(owner) or SenderState(owner, 0, {})
@@ -174,7 +177,9 @@ class Succession:
 
         The file replaces any that this process has saved from the same log before.
         """
-        head, name, earlier = edition.head, self._file.path.name, self._saved.get(edition.fence)
+        head = edition.head
+        name = self._file.path.name
+        earlier = self._saved.get(edition.fence)
         if not self._store.has_image(edition):
             return False
         if head.total == self.state.saved_total:
@@ -296,7 +301,9 @@ class Succession:
 
     def _admit(self, editions: list[Edition]) -> bool:
         """Judge the file's snapshot, and return False if there is nothing to send. Raises `SendingRefused`."""
-        file, state, mark = self._file, self.state, self._file.mark
+        file = self._file
+        state = self.state
+        mark = self._file.mark
         is_watched, self.is_admitted = self.is_admitted and not file.is_suspect, False
         if mark is None or not file.has_data:
             if editions and file.checksums.total != editions[0].head.total:
@@ -315,7 +322,9 @@ class Succession:
 
     def _check_succession(self, edition: Edition, mark: FileMark, *, is_watched: bool) -> bool:
         """Refuse the file with this `mark`, or keep the cluster's version. Return whether the file was replaced."""
-        file, state, head = self._file, self.state, edition.head
+        file = self._file
+        state = self.state
+        head = edition.head
         is_foreign = edition.records > state.sent.get(edition.fence, -1)
         if is_foreign and (is_watched or state.saved_total != head.total or state.saved_names):
             return False  # `_save_unseen` looks after a version from which the file was not recovered
@@ -355,7 +364,9 @@ class Succession:
         Unless the replacement `is_certain`, nothing is reported, and a version whose rows the file has is not saved.
         Returns False if the version cannot be examined or saved now.
         """
-        state, head, name = self.state, edition.head, self._file.path.name
+        state = self.state
+        head = edition.head
+        name = self._file.path.name
         if (copy := self._held_database()) is None:
             return False
         with self.versions.written(edition) as version:

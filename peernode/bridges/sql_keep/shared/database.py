@@ -73,7 +73,9 @@ class SqliteFile:
     """
 
     def __init__(self, path: Path) -> None:
-        self.path, self.checksums, self.changed = path, PageChecksums(), PageSet()
+        self.path = path
+        self.checksums = PageChecksums()
+        self.changed = PageSet()
         self.on_progress: ProgressListener = ignore_progress
         self.on_switch: Callable[[], None] = lambda: None
         """A callback that runs when the file has been switched to WAL mode."""
@@ -81,7 +83,9 @@ class SqliteFile:
         """The size of the database in pages. Unlike `checksums`, it is known while the pages are being read."""
         self.first_page = b""
         self._connection: sqlite3.Connection | None = None
-        self._file, self._signature, self.busy_timeout_s = -1, (0, 0), BUSY_TIMEOUT_S
+        self._file = -1
+        self._signature = (0, 0)
+        self.busy_timeout_s = BUSY_TIMEOUT_S
         self._wal: WalFiles | None = None
         self._last_index: WalIndexHeader | None = None
         self._frames = PageMap()
@@ -444,8 +448,12 @@ class SqliteFile:
             if resource is not None:
                 resource.close()
         self._connection = self._wal = self._tripwire = self._last_index = None
-        self.checksums, self.first_page, self.is_overwritten = PageChecksums(), b"", False
-        self.page_count, self._created, self._frames = 0, None, PageMap()
+        self.checksums = PageChecksums()
+        self.first_page = b""
+        self.is_overwritten = False
+        self.page_count = 0
+        self._created = None
+        self._frames = PageMap()
         self.changed.clear()
 
     def _connect(self) -> sqlite3.Connection:

@@ -27,7 +27,9 @@ def uploaded_image(
     The caller must set the reference's `generation`, and store it within the block. Each chunk is read within its own
     `snapshot()`, unless the earlier full copy `old` has it.
     """
-    checksums, size, count = file.checksums, file.page_bytes, len(file.checksums)
+    checksums = file.checksums
+    size = file.page_bytes
+    count = len(file.checksums)
     with blobs.upload(unshared_bytes(old, checksums, size)) as upload:
         known, totals = chunks_by_total(blobs, old), []
         for numbers in chunk_ranges(count, size):

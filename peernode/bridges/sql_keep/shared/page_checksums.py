@@ -29,8 +29,12 @@ SQLITE_VERSION_OFFSET = 96
 """Offsets of the SQLite header fields (sqlite.org/fileformat2.html, 1.3) that each replica maintains separately."""
 RESERVED_BYTES_OFFSET, AUTO_VACUUM_OFFSET = 20, 52
 """Offsets of header fields that are the same in all replicas."""
-ROLLBACK_MODE, WAL_MODE, READ_ONLY_MODE = b"\1\1", b"\2\2", b"\3\2"
-"""Values of the header's write and read version bytes. SQLite refuses to write if the write version is above 2."""
+
+# Values of the header's write and read version bytes. SQLite refuses to write if the write version is above 2.
+ROLLBACK_MODE = b"\1\1"
+WAL_MODE = b"\2\2"
+READ_ONLY_MODE = b"\3\2"
+
 
 PageReader = Callable[[int], bytes]
 """A function that returns the content of a page, given its number."""

@@ -31,7 +31,9 @@ class PageFetcher:
     def __init__(
         self, page_store: PageStore, patch: PagePatch, listener: ProgressListener = ignore_progress
     ) -> None:
-        self._page_store, self._patch, self._listener = page_store, patch, listener
+        self._page_store = page_store
+        self._patch = patch
+        self._listener = listener
         self._changes: Changes | None = None
         self._generation: int | None = None
         self._pages_loaded = 0

@@ -233,7 +233,9 @@ class ImageFile:
     """
 
     def __init__(self, path: Path) -> None:
-        self.path, self.descriptor, self.bytes_written = path, -1, 0
+        self.path = path
+        self.descriptor = -1
+        self.bytes_written = 0
 
     def read(self, size: int, offset: int) -> bytes:
         return os.pread(self.descriptor, size, offset) if self.descriptor >= 0 else b""

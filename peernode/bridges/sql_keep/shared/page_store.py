@@ -35,7 +35,9 @@ from .file_permissions import FileOwner
 from .page_checksums import FileHead, FileSnapshot, PageReader
 from .page_patch import PageChunk, PagePatch
 
-HEAD_KEY, PAGE_PREFIX, LOG_PREFIX = b"head", b"page/", b"log/"
+HEAD_KEY = b"head"
+PAGE_PREFIX = b"page/"
+LOG_PREFIX = b"log/"
 BASE_KEY, OVERLAY_PREFIX = b"base", b"overlay/"
 OWNER_KEY = b"owner"
 """The key that stores the owner of the writer's file.

@@ -43,7 +43,10 @@ class Reporter:
         *,
         stores_version: bool,
     ) -> None:
-        self._bridge, self._file, self._bar, self._describe = bridge, file, bar, describe
+        self._bridge = bridge
+        self._file = file
+        self._bar = bar
+        self._describe = describe
         self._omitted: Report = {} if stores_version else {"pages": 0, "total": None, "at_ms": None}
         self._requests = StatusRequests(bridge, KEEP_TOPIC)
         self._busy_since_s: float | None = None

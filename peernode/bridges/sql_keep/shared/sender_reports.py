@@ -82,7 +82,9 @@ class SentReporter:
     """Periodically tells the daemon that this `sql keep --send-only` has no unsent changes."""
 
     def __init__(self, node: Client, keyspace: str, store: PageStore) -> None:
-        self._node, self._keyspace, self._store = node, keyspace, store
+        self._node = node
+        self._keyspace = keyspace
+        self._store = store
         self._version: FileSnapshot | None = None
         self._due_s = -math.inf
 

@@ -36,16 +36,21 @@ IMAGE_PREFIX, RECORD_PREFIX = b"image/", b"log/"
 PAGE_SIZES = tuple(512 << shift for shift in range(8))
 ROW_OVERHEAD_BYTES = 256
 """About how many bytes a node stores for a log record besides its value."""
-RANDOM_BITS, TERM_SHIFT, FENCE_LIMIT = 24, 52, 1 << 63
-"""The bit layout of a sender's fencing token (fence), which orders its full copies without a clock.
 
-From its highest bits down, a token has a term that each takeover raises, a counter of full copies, and a random
-number that distinguishes those of two clones.
-"""
+# The bit layout of a sender's fencing token (fence), which orders its full copies without a clock. From its highest
+# bits down, a token has a term that each takeover raises, a counter of full copies, and a random number that
+# distinguishes those of two clones.
+RANDOM_BITS = 24
+TERM_SHIFT = 52
+FENCE_LIMIT = 1 << 63
+
 FENCE_CEILING = FENCE_LIMIT - (1 << 48)
 """Too few fencing tokens are left above this one, so a new sender first deletes versions with such tokens."""
 
-TIME_LIMIT_MS, WORD_LIMIT, CHECKSUM_LIMIT, WRITER_CHARS_MAX = 1 << 45, 1 << 32, 1 << 64, 256
+TIME_LIMIT_MS = 1 << 45
+WORD_LIMIT = 1 << 32
+CHECKSUM_LIMIT = 1 << 64
+WRITER_CHARS_MAX = 256
 
 
 class Commit(NamedTuple):

@@ -53,12 +53,13 @@ AUDITED_RECORDS_PER_S, AUDITED_BYTES_PER_S = 100, 100_000
 """The average rate at which a sender's log is read again to find damage, which costs less than 1% of a core."""
 GAP_INTERVAL_S, GAP_LASTING_S = 60.0, 2.0
 """How often a copy looks for missing records in the sender's log, and how soon it looks again after finding one."""
-LONG_LOG_RECORDS, LONG_LOG_REST_RATIO, LONG_LOG_REST_S_MAX = 32, 1000, 86400.0
-"""The limits for finding missing records in a long log.
 
-A log of more than `LONG_LOG_RECORDS` is only sampled. It is read whole after `LONG_LOG_REST_RATIO` times
-`audit_rest_s`, or at the latest after `LONG_LOG_REST_S_MAX`.
-"""
+# The limits for finding missing records in a long log. A log of more than `LONG_LOG_RECORDS` is only sampled. It is
+# read whole after `LONG_LOG_REST_RATIO` times `audit_rest_s`, or at the latest after `LONG_LOG_REST_S_MAX`.
+LONG_LOG_RECORDS = 32
+LONG_LOG_REST_RATIO = 1000
+LONG_LOG_REST_S_MAX = 86400.0
+
 PROBED_OFFSETS = (*range(16), *(16 << shift for shift in range(12)))
 """The offsets past the end of the known log at which a copy looks for records that follow a missing one."""
 CUT_BYTES_MAX = 64 << 10
@@ -82,8 +83,14 @@ class Edition:
     def __init__(
         self, edition_id: bytes, value: bytes, image: ImageRecord, head: FileHead, base: BaseImage
     ) -> None:
-        self.id, self.value, self.image, self.head, self.base = edition_id, value, image, head, base
-        self.fence, self.records, self.log_bytes = image.fence, 0, 0
+        self.id = edition_id
+        self.value = value
+        self.image = image
+        self.head = head
+        self.base = base
+        self.fence = image.fence
+        self.records = 0
+        self.log_bytes = 0
         self.fences = {image.fence, *(segment.fence for segment in image.inherited)}
         """The fencing tokens under which the parts of this log were written."""
         self.last_crc: int | None = None
@@ -354,7 +361,9 @@ class SentStore(PageStore):
         """
         if (edition := next(filter(self.has_image, self._editions), None)) is None:
             return
-        mark, size, cut = self.bookmark, edition.head.page_bytes, self._cut_pages
+        mark = self.bookmark
+        size = edition.head.page_bytes
+        cut = self._cut_pages
         position, numbers = 0, array("I")
         if mark and mark.fence == edition.head.fence and mark.records <= start:
             position, numbers = mark.records, mark.cached[:]
@@ -380,7 +389,9 @@ class SentStore(PageStore):
         on_chunk: Callable[[int], object] | None,
     ) -> Iterator[PageChunk]:
         """Decode the log from `position` to the end of `wanted` into `cache`, and yield the changed pages."""
-        start, end, changed = wanted.start, wanted.stop, set[int]()
+        start = wanted.start
+        end = wanted.stop
+        changed = set[int]()
         for value in self.values(edition, position, end):
             if (record := edition.parse(value)) is None or (pages := cache.decode(record)) is None:
                 return  # the file checksum will not match

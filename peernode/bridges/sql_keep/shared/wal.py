@@ -42,10 +42,19 @@ INDEX = struct.Struct("=8xI??2xIIII8s8x")
 INDEX_FIELDS = struct.Struct("=I4xI??HIIII8s")
 """All fields of the WAL-index header except its checksum."""
 NATIVE_WORD = struct.Struct("=I")
-FIRST_READ_MARK, WRITE_LOCK, INDEX_HEADER_BYTES = 104, WAL_WRITE_BYTE[0], 136
-"""Byte offsets in the WAL index (the -shm file)."""
-BLOCK_BYTES, BLOCK_FRAMES, BLOCK_SLOTS, HASH_FACTOR = 32768, 4096, 8192, 383
-"""The index consists of blocks. Each has the page numbers of its frames, followed by a hash table of them."""
+
+# Byte offsets in the WAL index (the -shm file).
+FIRST_READ_MARK = 104
+WRITE_LOCK = WAL_WRITE_BYTE[0]
+INDEX_HEADER_BYTES = 136
+
+
+# The index consists of blocks. Each has the page numbers of its frames, followed by a hash table of them.
+BLOCK_BYTES = 32768
+BLOCK_FRAMES = 4096
+BLOCK_SLOTS = 8192
+HASH_FACTOR = 383
+
 READ_ATTEMPTS_MAX = 100
 BATCH_BYTES = 1 << 20
 """About this many bytes of frames are checksummed and written at once."""
@@ -219,7 +228,9 @@ class WalFiles:
         """
         numbers = array("I")
         order = ">" if end.frames and end.is_big_endian else "<"
-        salt, checksums, frame_index = end.salt, (end.checksum_1, end.checksum_2), end.frames
+        salt = end.salt
+        checksums = (end.checksum_1, end.checksum_2)
+        frame_index = end.frames
         if not frame_index:
             salt = os.urandom(8)
             header = HEADER.pack(MAGIC, FORMAT, self._page_bytes, 0, salt)

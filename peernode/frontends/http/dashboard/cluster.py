@@ -92,12 +92,16 @@ async def others(api: Api, request: HttpRequest) -> HttpResponse:
     for finding in health_findings(api):
         text = visible_finding(request.login, finding)["text"]
         seen |= {subject_of(kind_of(finding)), subject_of(legacy_kind(text)), text}
-    troubles, reports, shard_counts = [], [], {}
+    troubles = []
+    reports = []
+    shard_counts = {}
     replies = (await call_for(api, request, "members.reports", params))["replies"]
     for reply in sorted(replies, key=lambda reply: reply.get("age_ms") or 0):
         with suppress(*DECODE_ERRORS, KeyError):  # on older nodes, any client can reply on this topic
             report = msgspec.json.decode(reply["data"], type=MemberReport)
-            reasons, name, age_ms = report.figures.reasons, reply["origin"], reply["age_ms"]
+            reasons = report.figures.reasons
+            name = reply["origin"]
+            age_ms = reply["age_ms"]
             findings = reported_findings(reasons, report.reason_kinds)
             row = {
                 "id": report.id,

@@ -30,7 +30,9 @@ from ..tracking import INVALIDATION_CHANNEL
 
 Needs = Iterable[Permission]
 
-READ, WRITE, ADMIN = Level.READ, Level.WRITE, Level.ADMIN
+READ = Level.READ
+WRITE = Level.WRITE
+ADMIN = Level.ADMIN
 SCRIPTS = Permission(WRITE, Scope.SCRIPTS)
 TOPIC_PREFIXES = {kind: prefix.encode() for prefix, kind in PREFIXES.items()}
 NOTIFICATION_PREFIXES = {
@@ -177,7 +179,9 @@ def _script(request: CommandRequest) -> Needs:
 
 def _only_reads(request: CommandRequest) -> bool:
     """Return whether a script evidently writes nothing."""
-    session, name, text = request.session, request.command.name, request.arguments[1]
+    session = request.session
+    name = request.command.name
+    text = request.arguments[1]
     if name.endswith("_ro"):
         return True
     if name == "evalsha":

@@ -76,8 +76,12 @@ class BatchRunner:
         batch: CommandBatch,
         respond: Callable[[object], None],
     ) -> None:
-        self._loop, self._primaries, self._shard = loop, primaries, shard
-        self._calls, self._caller, self._respond = batch.calls, batch.caller, respond
+        self._loop = loop
+        self._primaries = primaries
+        self._shard = shard
+        self._calls = batch.calls
+        self._caller = batch.caller
+        self._respond = respond
         self._client, self._context = AbsentClient(), primaries.state.context
         self._session = RedisSession(
             primaries.state,

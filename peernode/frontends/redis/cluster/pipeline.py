@@ -51,7 +51,9 @@ class CommandRun:
     """Commands of one client that are forwarded together. Those on different shards run in any order."""
 
     def __init__(self, client: ShardClient, keyspace: KeyspaceDefinition) -> None:
-        self._client, self._session, self._keyspace = client, client.session, keyspace
+        self._client = client
+        self._session = client.session
+        self._keyspace = keyspace
         self._calls: list[tuple[ShardId, Call]] = []
         self._requests: list[tuple[int, Combiner]] = []
         """For each request of the client, the number of its calls, and how to combine their replies."""

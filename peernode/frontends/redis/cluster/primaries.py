@@ -20,7 +20,9 @@ class LocalPrimaries:
     """Opens and closes the databases of shards as this node gains and loses the role of their primary."""
 
     def __init__(self, state: FrontendState) -> None:
-        self.state, self._changes, self._runtime = state, state.changes, state.context.api.runtime
+        self.state = state
+        self._changes = state.changes
+        self._runtime = state.context.api.runtime
         self._shards = self._runtime.node.shards
         self._redirect_at_s: dict[ShardId, float] = {}
         self._sharded_names: set[str] = set()

@@ -204,7 +204,9 @@ class SlotRouter:
         self, keyspace: KeyspaceDefinition, command: Command, arguments: list[bytes]
     ) -> bytes:
         """Run a command on all shards, or on the cluster port, on those that this member answers for."""
-        own, shard_map, is_cluster = shards_of(keyspace), self._shards.map, self._session.is_cluster
+        own = shards_of(keyspace)
+        shard_map = self._shards.map
+        is_cluster = self._session.is_cluster
         if is_cluster:
             check_full_coverage(self._session.context.api, keyspace)
             own = [own[number] for number in shards_by_primary(shard_map, keyspace)[shard_map.me]]

@@ -34,7 +34,9 @@ class CollectionView:
         if state is not None and state.kind is not kind:
             raise CommandError(WRONG_TYPE)
         self.key, self.exists = key, state is not None
-        self._database, self._kind, self._full_key = database, kind, (database.id, key)
+        self._database = database
+        self._kind = kind
+        self._full_key = (database.id, key)
         self._context, self._reader = database.context, database.queries.collections
 
     # Single members and pages, which need no index
@@ -79,7 +81,9 @@ class CollectionView:
         return self._index().memory_bytes if self.exists else 0
 
     def _index(self) -> MemberIndex:
-        budget, time_ms, loaded = self._context.budget, self._context.time_ms, 0
+        budget = self._context.budget
+        time_ms = self._context.time_ms
+        loaded = 0
         while (
             index := unwrap(self._reader.index_after_loading(self._full_key, time_ms, ROWS_PER_SLICE))
         ) is None:

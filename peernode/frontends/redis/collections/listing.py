@@ -27,11 +27,13 @@ RANDOM_MEMBERS_MAX = 100_000
 BULK_BYTES_MIN = len(bulk(b""))
 ITEMS_PER_CHECK = 1000
 """The number of items processed between two checks of the request's time limit."""
-SCAN_COUNT_MIN, FIRST_SCAN_COUNT_MIN, SCAN_COUNT_MAX = 10, 512, 1000
-"""Bounds on the number of members in one page of a scan.
 
-The first page has a higher minimum, so that a small collection is returned at once, as in Redis.
-"""
+# Bounds on the number of members in one page of a scan. The first page has a higher minimum, so that a small
+# collection is returned at once, as in Redis.
+SCAN_COUNT_MIN = 10
+FIRST_SCAN_COUNT_MIN = 512
+SCAN_COUNT_MAX = 1000
+
 HASH_BYTES = 16
 CURSOR_SHIFT = 8 * HASH_BYTES - 52
 """The shift that leaves the top 52 bits of a member's hash.
@@ -150,7 +152,10 @@ def parse_scan_options(arguments: list[bytes], kind: CollectionKind) -> tuple[by
 
     Raises `CommandError` if an option is invalid.
     """
-    pattern, count, with_values, options = b"*", 0, kind is not CollectionKind.SET, iter(arguments)
+    pattern = b"*"
+    count = 0
+    with_values = kind is not CollectionKind.SET
+    options = iter(arguments)
     for option in map(bytes.upper, options):
         if option == b"NOVALUES" and kind is CollectionKind.HASH:
             with_values = False

@@ -11,7 +11,11 @@ from .hashes import hash_at
 
 EXPIRES_MS_MAX = 2**46 - 1
 """The latest deadline that Redis accepts for a field."""
-MISSING, NO_TTL, UNCHANGED, CHANGED, DELETED = -2, -1, 0, 1, 2
+MISSING = -2
+NO_TTL = -1
+UNCHANGED = 0
+CHANGED = 1
+DELETED = 2
 
 
 def parse_field_names(

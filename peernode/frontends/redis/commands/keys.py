@@ -83,7 +83,9 @@ def _relocate(source: RedisDatabase, old: bytes, target: RedisDatabase, new: byt
 
 
 def copy(session: RedisSession, arguments: list[bytes]) -> bytes:
-    source, target, options = arguments[1], arguments[2], deque(arguments[3:])
+    source = arguments[1]
+    target = arguments[2]
+    options = deque(arguments[3:])
     target_database, replaces = session.database, False
     while options:
         option = options.popleft().upper()
@@ -197,7 +199,9 @@ def scan(session: RedisSession, arguments: list[bytes]) -> bytes:
     A cursor identifies the last key visited, so every key that exists during the whole scan is returned.
     """
     cursor = parse_cursor(arguments[1])
-    count, pattern, type_filter = SCAN_COUNT, b"*", b""
+    count = SCAN_COUNT
+    pattern = b"*"
+    type_filter = b""
     options = iter(arguments[2:])
     for option in map(bytes.upper, options):
         value = next(options, None)

@@ -32,7 +32,9 @@ class ScratchLock:
         self, session: RedisSession, invocation: ScriptInvocation, token: bytes | None, remaining_ms: int
     ) -> None:
         self._session, self._invocation = session, invocation
-        self.token, self.remaining_ms, self.is_changed = token, remaining_ms, False
+        self.token = token
+        self.remaining_ms = remaining_ms
+        self.is_changed = False
 
     def call(self, arguments: list[bytes], protocol: int) -> bytes:
         """Execute one command of a script on the copy of the lock, and return the encoded reply or error."""

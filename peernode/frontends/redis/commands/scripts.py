@@ -55,7 +55,9 @@ def parse_invocation(session: RedisSession, arguments: list[bytes]) -> ScriptInv
 
     Raises `CommandError` if the key count is invalid, or if the script is unknown or does not compile.
     """
-    command, count, scripts = arguments[0].lower(), parse_int(arguments[2]), session.frontend.scripts
+    command = arguments[0].lower()
+    count = parse_int(arguments[2])
+    scripts = session.frontend.scripts
     if count > len(arguments) - 3:
         raise CommandError("ERR Number of keys can't be greater than number of args")
     if count < 0:
@@ -201,7 +203,9 @@ def resolve_script_command(
 
 
 def delete_matching(session: RedisSession, pattern: bytes, *, returns_count: bool) -> IncrementalWork:
-    database, matches, deleted = session.database, compile_glob(pattern).fullmatch, 0
+    database = session.database
+    matches = compile_glob(pattern).fullmatch
+    deleted = 0
     for page in iter_key_pages(database, literal_prefix(pattern)):
         deleted += sum(database.delete(entry.key) for entry in page if matches(entry.key))
         yield

@@ -51,7 +51,9 @@ def execute(session: RedisSession, _: list[bytes]) -> bytes:
 
 def run_queued(session: RedisSession, queue: list[tuple[Command, list[bytes]]]) -> bytes:
     """Run a transaction's commands and return the EXEC reply. Raises `RequestStopped` if over a limit."""
-    budget, replies, size = session.context.budget, [], 0
+    budget = session.context.budget
+    replies = []
+    size = 0
     for command, arguments in queue:
         budget.checkpoint()
         reply = session.run(command, arguments)

@@ -53,7 +53,10 @@ def combine_scores(
         raise CommandError(SYNTAX_ERROR)
     keys, options = arguments[1 : count + 1], arguments[count + 1 :]
     by_key = members_of_all([operand_at(session, key) for key in dict.fromkeys(keys)])
-    weights, aggregate, with_scores, limit = [1.0] * count, AGGREGATES[b"SUM"], False, 0
+    weights = [1.0] * count
+    aggregate = AGGREGATES[b"SUM"]
+    with_scores = False
+    limit = 0
     while options:
         session.context.budget.checkpoint()
         option, *options = options[0].upper(), *options[1:]

@@ -85,7 +85,10 @@ def parse_range(
     If `by` is None, the options BYSCORE and BYLEX may set it. If `is_reversed` is None, REV may set it. Raises
     `CommandError` if the arguments are invalid.
     """
-    with_scores, offset, count, options = False, 0, -1, arguments[2:]
+    with_scores = False
+    offset = 0
+    count = -1
+    options = arguments[2:]
     if len(options) > OPTIONS_MAX:
         raise CommandError(SYNTAX_ERROR)
     while options:
@@ -93,7 +96,9 @@ def parse_range(
         if option == b"WITHSCORES" and allows_scores:
             with_scores = True
         elif option == b"LIMIT" and len(options) >= 2:
-            offset, count, options = parse_int(options[0]), parse_int(options[1]), options[2:]
+            offset = parse_int(options[0])
+            count = parse_int(options[1])
+            options = options[2:]
         elif option == b"REV" and is_reversed is None:
             is_reversed = True
         elif option in (b"BYSCORE", b"BYLEX") and by is None:

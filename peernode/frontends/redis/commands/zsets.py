@@ -101,7 +101,11 @@ def zadd(session: RedisSession, arguments: list[bytes], flags: frozenset[bytes] 
     pairs = [
         (parse_double(score, NOT_FLOAT), name) for score, name in zip(rest[::2], rest[1::2], strict=True)
     ]
-    members, scores, added, changed, last = sorted_set_at(session, key), dict[bytes, float](), 0, 0, None
+    members = sorted_set_at(session, key)
+    scores = dict[bytes, float]()
+    added = 0
+    changed = 0
+    last = None
     for score, name in pairs:
         old = scores[name] if name in scores else score_of(members, name)
         if (last := score_after(flags, old, score)) is not None:

@@ -131,7 +131,9 @@ def read_sliding_window(redis: CommandCaller, keys: list[bytes], argv: list[byte
 
 
 def count_in_sliding_window(redis: CommandCaller, keys: list[bytes], argv: list[bytes]) -> bytes:
-    limit, window_ms, amount = parse_int(argv[0]), parse_int(argv[1]) * 1000, parse_int(argv[2])
+    limit = parse_int(argv[0])
+    window_ms = parse_int(argv[1]) * 1000
+    amount = parse_int(argv[2])
     if amount > limit:
         return redis.null
     _slide_window(redis, keys[0], keys[1], window_ms)

@@ -12,7 +12,9 @@ from typing import NamedTuple
 HEADER_BYTES = 12
 FUNCTION_HEADER_BYTES = struct.calcsize("2i4B")
 """The size of a function's first and last line, its numbers of upvalues, parameters and registers, and a flag."""
-BOOLEAN, NUMBER, STRING = 1, 3, 4
+BOOLEAN = 1
+NUMBER = 3
+STRING = 4
 
 Constant = bytes | float | bool | None
 

@@ -31,9 +31,31 @@ It is so far below the limits of the worker that no script could exceed one of t
 REGISTERS = 256
 """An operand below this number is a register, and any other is a constant."""
 
-MOVE, LOADK, LOADBOOL, LOADNIL, GETGLOBAL, GETTABLE, NEWTABLE = 0, 1, 2, 3, 5, 6, 10
-ADD, SUB, MUL, DIV, UNM, NOT, LEN, CONCAT = 12, 13, 14, 15, 18, 19, 20, 21
-JMP, EQ, LT, LE, TEST, TESTSET, CALL, TAILCALL, RETURN, SETLIST = 22, 23, 24, 25, 26, 27, 28, 29, 30, 34
+MOVE = 0
+LOADK = 1
+LOADBOOL = 2
+LOADNIL = 3
+GETGLOBAL = 5
+GETTABLE = 6
+NEWTABLE = 10
+ADD = 12
+SUB = 13
+MUL = 14
+DIV = 15
+UNM = 18
+NOT = 19
+LEN = 20
+CONCAT = 21
+JMP = 22
+EQ = 23
+LT = 24
+LE = 25
+TEST = 26
+TESTSET = 27
+CALL = 28
+TAILCALL = 29
+RETURN = 30
+SETLIST = 34
 JUMP_BIAS = (1 << 17) - 1
 
 ARITHMETIC: dict[int, Callable[[float, float], float]] = {
@@ -88,7 +110,10 @@ class Evaluator:
             if skipped:
                 skipped -= 1
                 continue
-            opcode, a, b, c = word & 63, word >> 6 & 255, word >> 23, word >> 14 & 511
+            opcode = word & 63
+            a = word >> 6 & 255
+            b = word >> 23
+            c = word >> 14 & 511
             if opcode == LOADK:
                 slots[a] = slots[REGISTERS + (word >> 14)]
             elif opcode == GETGLOBAL and (name := bytecode.constants[word >> 14]) in globals_:

@@ -40,7 +40,10 @@ class LuaConverter:
         lua_type: Callable[[object], str | None],
         null: object = None,
     ) -> None:
-        self.table, self.rawget, self._lua_type, self.null = table, rawget, lua_type, null
+        self.table = table
+        self.rawget = rawget
+        self._lua_type = lua_type
+        self.null = null
         self._reply_bytes = 0
 
     def from_decoded(self, decoded: object, null: object, levels: int) -> object:
@@ -73,7 +76,9 @@ class LuaConverter:
     def _parse_value(self, reply: bytes, offset: int) -> tuple[object, int]:
         """Parse the RESP value at `offset`, and return it as a Lua value together with the next offset."""
         end = reply.index(b"\r\n", offset)
-        kind, line, offset = reply[offset : offset + 1], reply[offset + 1 : end], end + 2
+        kind = reply[offset : offset + 1]
+        line = reply[offset + 1 : end]
+        offset = end + 2
         if line == b"-1" and kind in b"$*":
             return False, offset
         if kind in b"$=":

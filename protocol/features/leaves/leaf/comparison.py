@@ -79,7 +79,9 @@ class Comparison:
     """
 
     def __init__(self, root: StoreComponents, mirror: Mirror) -> None:
-        self._root, self._replica, self._mirror = root, root.replica, mirror
+        self._root = root
+        self._replica = root.replica
+        self._mirror = mirror
         stored = StoredState.decode(root.store.get_meta(COMPARISON_META_KEY), list[ComparisonState])
         self._state = stored[0] if stored else ComparisonState()
         self.stored = StoredState(COMPARISON_META_KEY)

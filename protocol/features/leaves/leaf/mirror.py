@@ -100,7 +100,9 @@ class Mirror:
     """
 
     def __init__(self, root: StoreComponents) -> None:
-        self._root, self._replica, self._store = root, root.replica, root.store
+        self._root = root
+        self._replica = root.replica
+        self._store = root.store
         self._me = root.replica.origin[0]
         (self.state,) = StoredState.decode(root.store.get_meta(MIRROR_META_KEY), list[MirrorState]) or [
             MirrorState()
@@ -162,11 +164,9 @@ class Mirror:
 
         It replaces a local row that the member has seen. Any other local row is replaced only by a later write.
         """
-        replica, entry, local = (
-            self._replica,
-            row.entry if row.seq else None,
-            self._replica.newest(row.full_key),
-        )
+        replica = self._replica
+        entry = row.entry if row.seq else None
+        local = self._replica.newest(row.full_key)
         if local is not None and entry is not None and content(entry) == content(local):
             return
         if local is not None and entry is not None and self._is_old_total(row.owner, entry, local):
@@ -273,7 +273,9 @@ class Mirror:
         if (state.cluster, state.user, state.ranges, state.unreplicated) == granted_now:
             return
         if state.user and (is_other_cluster or state.user != opened.user):
-            state.is_moving, state.is_erasing, state.filled = True, True, []
+            state.is_moving = True
+            state.is_erasing = True
+            state.filled = []
         self.ranges, self.stored.is_outdated = Ranges(opened.ranges), True
         state.cluster, state.user, state.ranges, state.unreplicated = granted_now
         state.was_writable = sorted({*state.was_writable, *old.writable} - {*self.ranges.writable})

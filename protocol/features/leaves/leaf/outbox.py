@@ -52,7 +52,9 @@ class Outbox:
         self, replica: Replica, store: Store, clock: HybridClock, is_mirrored: Callable[[Entry], bool]
     ) -> None:
         self._clock = clock
-        self._replica, self._store, self._is_mirrored = replica, store, is_mirrored
+        self._replica = replica
+        self._store = store
+        self._is_mirrored = is_mirrored
         self._me = replica.origin[0]
         self.member_heads: dict[Origin, int] = {}
         """The connected member's version vector: up to which sequence number it has seen each writer's entries."""
@@ -146,7 +148,9 @@ class Outbox:
         A row that changes a TTL or increments a counter depends on an earlier write. `is_unseen` says that the
         members lack that write, whatever they have confirmed, so that they do not mistake its absence for a delete.
         """
-        replica, full_key, source = self._replica, (entry.keyspace, entry.key), self.with_source(entry).source
+        replica = self._replica
+        full_key = (entry.keyspace, entry.key)
+        source = self.with_source(entry).source
         if source and is_unseen:
             source = pack_source(replica.origin, replica.versions.next_seq)
         self._clock.observe(latest_timestamp(entry))  # so that a future one gets repaired
@@ -187,15 +191,21 @@ class Outbox:
         The second item has one row of each such key. If there is any, the batch is None.
         """
         entries = list(islice(self._unsent(), SCANNED_ROWS_MAX))
-        uploads, included, refused = list[Upload](), set[FullKey](), dict[FullKey, Entry]()
+        uploads = list[Upload]()
+        included = set[FullKey]()
+        refused = dict[FullKey, Entry]()
         owners: dict[FullKey, FullKey | None] = {}
-        size, last, has_more = 0, self._skipped, len(entries) == SCANNED_ROWS_MAX
+        size = 0
+        last = self._skipped
+        has_more = len(entries) == SCANNED_ROWS_MAX
         commit_ms = 0
         for entry in entries:
             if len(included) >= PUSH_ROWS or size >= BATCH_BYTES or not self._replica.is_durable(entry):
                 has_more = self._replica.is_durable(entry)
                 if timestamp_ms(entry.hlc) == commit_ms and (whole := _without_last_commit(uploads)):
-                    uploads, last, has_more = whole, (whole[-1].lineage, whole[-1].seq), True
+                    uploads = whole
+                    last = (whole[-1].lineage, whole[-1].seq)
+                    has_more = True
                 break
             last = entry.lineage, entry.seq
             if not self._needs_upload(entry) or (entry.keyspace, entry.key) in included:

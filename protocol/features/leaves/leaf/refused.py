@@ -68,7 +68,9 @@ class RefusedWrites:
     """
 
     def __init__(self, root: StoreComponents, outbox: Outbox, names: Mapping[int, str]) -> None:
-        self._root, self._replica, self._store = root, root.replica, root.store
+        self._root = root
+        self._replica = root.replica
+        self._store = root.store
         self._outbox, self._names = outbox, names
         self.sent_amounts = SentAmounts(root.store, outbox)
         self.may_have_records = bool(root.store.records_after(REFUSED_RECORD, b"", 1))

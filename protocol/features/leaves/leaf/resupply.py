@@ -42,7 +42,10 @@ class Resupply:
     """Queues a leaf's rows for upload again, in small steps: those that the members have lost, and refused writes."""
 
     def __init__(self, root: StoreComponents, mirror: Mirror) -> None:
-        self._root, self._mirror, self._outbox, self._state = root, mirror, mirror.outbox, mirror.state
+        self._root = root
+        self._mirror = mirror
+        self._outbox = mirror.outbox
+        self._state = mirror.state
         self._supplied: dict[Origin, int] = {}
         self._horizons: Mapping[int, int] | None = None
         self._reviewed_until: bytes | None = None

@@ -47,7 +47,9 @@ class Uploader:
         self, turn: Turn, connection: Connection, push: Push, pushed: Pushed, *, has_missed: bool
     ) -> None:
         """Act on the member's verdict about a batch: go on, retry later, set keys aside, or drop a refused write."""
-        connection.push, connection.push_at_s, connection.upload_problem = None, turn.now.mono_s, ""
+        connection.push = None
+        connection.push_at_s = turn.now.mono_s
+        connection.upload_problem = ""
         if pushed.count or not pushed.problem:
             connection.push_retry_s = PUSH_RETRY_S[0]
         if pushed.waiting or pushed.verdict is Verdict.REFUSED:

@@ -57,7 +57,9 @@ class WaitingKeys:
     """
 
     def __init__(self, root: StoreComponents, outbox: Outbox) -> None:
-        self._replica, self._store, self._outbox = root.replica, root.store, outbox
+        self._replica = root.replica
+        self._store = root.store
+        self._outbox = outbox
         self.problems: dict[FullKey, str] = {}
         self.retry_at_s = inf
         self._delay_s, self._is_retry_taken = RETRY_S[0], False

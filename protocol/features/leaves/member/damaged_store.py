@@ -28,7 +28,9 @@ class StoreDamage:
     """Tells a member's leaves which of its rows are corrupt or lost, so that they do not take those for deleted."""
 
     def __init__(self, root: StoreComponents) -> None:
-        self._root, self._store, self._lost = root, root.store, root.replica.lost_keys
+        self._root = root
+        self._store = root.store
+        self._lost = root.replica.lost_keys
         self._turned_away: set[NodeId] = set()
         self._announced = 0, 0, False, False
         self.stored = StoredState(LOSS_META_KEY)

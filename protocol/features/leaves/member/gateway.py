@@ -71,7 +71,9 @@ class Gateway(Component):
         login_gate: LoginGate,
         blobs: BlobCatalog,
     ) -> None:
-        self._root, self._replica, self._login_gate = root, root.replica, login_gate
+        self._root = root
+        self._replica = root.replica
+        self._login_gate = login_gate
         self._receipts = Receipts(root)
         self.uploads = Uploads(root, self._receipts, blobs)
         self._presences = presences
@@ -387,7 +389,9 @@ class Gateway(Component):
             if not self._root.disk.state.unwritable_reason:
                 self._receipts.write(turn, client, progress)
         ranges, session.unreplicated = resolve_grants(user.rights, self._root.keyspaces)
-        session.user, session.ranges, session.progress = user, Ranges(ranges), progress
+        session.user = user
+        session.ranges = Ranges(ranges)
+        session.progress = progress
         session.presence = self._presences.begin(client, user.name, request.run, session.silence_ms, turn.now)
         keyspaces, purged = (
             {*HIDDEN_KEYSPACES, *(key_range.keyspace for key_range in ranges)},
@@ -409,7 +413,9 @@ class Gateway(Component):
         return OPEN_COST + self._compare_origins(session, request.origins)
 
     def _compare_origins(self, session: Session, origins: HeldOrigins) -> int:
-        versions, session.leaf_heads, session.ended = self._replica.versions, {}, []
+        versions = self._replica.versions
+        session.leaf_heads = {}
+        session.ended = []
         for node, lineage, head, max_seq in origins:
             origin = NodeId(node), lineage
             if origin in versions.vector:

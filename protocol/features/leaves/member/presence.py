@@ -69,7 +69,9 @@ class Presences(Component):
     """Reads and writes the replicated records of each leaf's last connection to each member."""
 
     def __init__(self, root: StoreComponents) -> None:
-        self._root, self._receipts, self._me = root, Receipts(root), root.replica.origin[0]
+        self._root = root
+        self._receipts = Receipts(root)
+        self._me = root.replica.origin[0]
         self._places: dict[NodeId, LeafPlace | None] = {}
         self._places_expire_s = 0.0
         self._noted_s: float | None = None
@@ -202,7 +204,9 @@ class LeafRecordsTask:
         return self._after is None
 
     def _tidy(self, turn: Turn, row: Entry, cutoff_ms: int, members: set[NodeId]) -> None:
-        users, client, presence = self._root.keyspaces.users, client_of(row), decode_presence(row)
+        users = self._root.keyspaces.users
+        client = client_of(row)
+        presence = decode_presence(row)
         if users.has_seen_credential(client) and not users.holders_of(client):
             self._delete(turn, row, cutoff_ms)
         elif row.key[-32:] not in members:

@@ -109,7 +109,9 @@ class Receipts:
 
     def has_ended(self, origin: Origin) -> bool:
         """Return whether the writes that this member lacks from one writer (origin) are lost for good."""
-        (node, lineage), cluster, sync = origin, self._root.cluster, self._root.sync_receiver
+        (node, lineage) = origin
+        cluster = self._root.cluster
+        sync = self._root.sync_receiver
         if sync.is_catching_up:
             return False
         if node == self._replica.origin[0] or cluster.has_left(node):

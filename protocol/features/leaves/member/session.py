@@ -54,7 +54,9 @@ class Session:
     """
 
     def __init__(self, connected: LeafConnected) -> None:
-        self.link, self.client, self.user_name = connected.link, connected.client, connected.user
+        self.link = connected.link
+        self.client = connected.client
+        self.user_name = connected.user
         self.silence_ms = connected.silence_ms
         self.requests: deque[bytes] = deque()
         self.is_scheduled = False
@@ -168,6 +170,8 @@ class Session:
         if self.is_blocked:
             self._unreported_bytes = 0
         turn.emit(SendLeafPayload(self.link, payload, reports_drain=self.is_blocked))
-        self._rows, self.queued_bytes, self.has_missed = {}, 0, False
+        self._rows = {}
+        self.queued_bytes = 0
+        self.has_missed = False
         self.opened = self.page = self.pushed = self.standing = None
         self.ended = []

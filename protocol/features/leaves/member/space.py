@@ -97,7 +97,9 @@ class Space:
     """Enforces each user's daily quota for uploads from leaves, while the disk is short of space."""
 
     def __init__(self, root: StoreComponents, blobs: BlobCatalog) -> None:
-        self._root, self._replica, self._blobs = root, root.replica, blobs
+        self._root = root
+        self._replica = root.replica
+        self._blobs = blobs
         self._turned_away = 0, -inf
         """The space that the last upload that did not fit has asked for, and when it was tried."""
         self._unsettled_bytes = self._unsettled_s = 0.0

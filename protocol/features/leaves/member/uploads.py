@@ -50,7 +50,10 @@ class Uploads:
     """
 
     def __init__(self, root: StoreComponents, receipts: Receipts, blobs: BlobCatalog) -> None:
-        self._root, self._replica, self._receipts, self._blobs = root, root.replica, receipts, blobs
+        self._root = root
+        self._replica = root.replica
+        self._receipts = receipts
+        self._blobs = blobs
         self.intake = Intake(root)
         self.space = Space(root, blobs)
         self._staged: deque[StagedPush] = deque()
@@ -80,7 +83,9 @@ class Uploads:
         """Answer the batches of uploads that are now durable, and yield their sessions."""
         while self._staged and self._staged[0].commit_number <= commit_number:
             _, session, response, lost = self._staged.popleft()
-            session.is_storing, session.uploaded, session.pushed = False, {}, response
+            session.is_storing = False
+            session.uploaded = {}
+            session.pushed = response
             try:
                 session.queue([stored_row(self._root.store, row.owner, row.full_key) for row in lost])
             except CorruptRow:
@@ -97,7 +102,9 @@ class Uploads:
 
         If not even the first upload can be stored, the leaf is told why at once.
         """
-        limit, lost, count = self.intake.timestamp_limit(turn), list[Row](), 0
+        limit = self.intake.timestamp_limit(turn)
+        lost = list[Row]()
+        count = 0
         while count < len(push.uploads) and self.intake.read_cost <= PUSH_READ_COST_MAX:
             bill = Bill(session.user_name, session.ranges)
             commit, objection = self._acceptable_commit(turn, session, bill, push.uploads, count, limit)
@@ -165,7 +172,9 @@ class Uploads:
         self, turn: Turn, session: Session, push: Push, index: int, objection: Objection, limit: int
     ) -> None:
         """Tell a leaf that the upload at `index` holds up its whole batch, or fetch that upload's blob."""
-        rows, (verdict, problem), waiting = push.uploads[index].rows, objection, []
+        rows = push.uploads[index].rows
+        (verdict, problem) = objection
+        waiting = []
         if objection is LACKS_BLOB and (ref := self._missing_blob(session, rows)) is not None:
             self._fetch_blob(turn, session, rows[0].owner, AwaitedBlob(rows[0].keyspace, ref, index))
             return

@@ -50,7 +50,9 @@ class StoredVersions:
     """The stored versions of one `fww` or `manual` key on a member, and those that the next upload deletes."""
 
     def __init__(self, root: StoreComponents, authors: RowAuthors, owner: FullKey) -> None:
-        self._root, self._replica, self._authors = root, root.replica, authors
+        self._root = root
+        self._replica = root.replica
+        self._authors = authors
         self._prefix = version_prefix(owner)
         rows = newest_rows(self._replica, root.store, self._prefix, corrupt=[])
         self._rows = {row.key[ROW_PREFIX_BYTES:]: row for row in rows}

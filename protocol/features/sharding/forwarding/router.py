@@ -85,7 +85,10 @@ class Lane:
     """The unanswered requests that must start in order."""
 
     def __init__(self, key: LaneKey, target: Target) -> None:
-        self.key, self.shard, self.at_primary, self.is_remote = key, key[0], key[1], key[2]
+        self.key = key
+        self.shard = key[0]
+        self.at_primary = key[1]
+        self.is_remote = key[2]
         self.target, self.generation = target, 0
         self.queue: deque[QueuedRequest] = deque()
         self.in_flight: dict[int, tuple[QueuedRequest, Marks]] = {}
@@ -102,7 +105,9 @@ class ShardRequestRouter(Component):
     def __init__(
         self, membership: Membership, keyspaces: Keyspaces, shard_map: ShardMap, local: LocalReplicas
     ) -> None:
-        self._membership, self._map, self._local = membership, shard_map, local
+        self._membership = membership
+        self._map = shard_map
+        self._local = local
         self._definitions = keyspaces.sharded
         self._here = Target(shard_map.me, None)
         self._server = RequestServer(local)
@@ -270,7 +275,9 @@ class ShardRequestRouter(Component):
             lane.failed, lane.retry_at_s = {}, now_s + RETRY_S
         else:
             if not lane.in_flight:
-                lane.target, lane.generation, lane.heard_s = target, next(self._numbers), now_s
+                lane.target = target
+                lane.generation = next(self._numbers)
+                lane.heard_s = now_s
             self._send_queued(turn, lane)
 
     def _choose_target(self, lane: Lane, now_s: float) -> Target | None:

@@ -51,7 +51,10 @@ class ShardedCreation(Component):
     def __init__(
         self, root: StoreComponents, admin: KeyspaceAdmin, assignments: Assignments, jobs: PlanJobs
     ) -> None:
-        self._root, self._admin, self._assignments, self._jobs = root, admin, assignments, jobs
+        self._root = root
+        self._admin = admin
+        self._assignments = assignments
+        self._jobs = jobs
         self._map = assignments.map
         self._pending: list[PendingCreation] = []
 

@@ -64,7 +64,10 @@ class Departure(Component):
         local: LocalReplicas,
         supervisor: ShardSupervisor,
     ) -> None:
-        self._root, self._assignments, self._local, self._supervisor = root, assignments, local, supervisor
+        self._root = root
+        self._assignments = assignments
+        self._local = local
+        self._supervisor = supervisor
         self._map, self._placed = assignments.map, root.keyspaces.placed
         self._requests: list[HandOffShards] = []
         self._written: dict[ShardId, tuple[Origin, int]] = {}

@@ -29,7 +29,10 @@ class InitialReplicas(Component):
     """Reports the shards that a member which has never had all of its replicas is still waiting for."""
 
     def __init__(self, root: StoreComponents, assignments: Assignments, local: LocalReplicas) -> None:
-        self._root, self._assignments, self._map, self._local = root, assignments, assignments.map, local
+        self._root = root
+        self._assignments = assignments
+        self._map = assignments.map
+        self._local = local
         self._is_stored = bool(root.store.get_meta(AWAITS_REPLICAS_META_KEY))
         self._is_new = self._is_stored or root.store.get_meta(LAST_REPLICA_META_KEY) is None
 
@@ -47,7 +50,9 @@ class InitialReplicas(Component):
 
     def _due(self, definition: KeyspaceDefinition) -> Iterator[ShardId]:
         """Yield the shards that are assigned to this node, or that the planner is about to assign to it."""
-        shard_map, placement, cluster = self._map, placement_of(definition), self._root.cluster
+        shard_map = self._map
+        placement = placement_of(definition)
+        cluster = self._root.cluster
         if not shard_map.is_eligible(shard_map.me, definition.id, placement):
             return
         assigned = self._assignments.assigned_members(definition)

@@ -32,7 +32,9 @@ class MoveMonitor(Component):
     """Samples this node's unfinished moves, and records how long each has been unchanged."""
 
     def __init__(self, keyspaces: Keyspaces, shard_map: ShardMap, local: LocalReplicas) -> None:
-        self._sharded, self._map, self._local = keyspaces.sharded, shard_map, local
+        self._sharded = keyspaces.sharded
+        self._map = shard_map
+        self._local = local
         self.pending: dict[ShardId, PendingMove] = {}
         self._copied: dict[ShardId, int] = {}
         self._sample_at_s = 0.0

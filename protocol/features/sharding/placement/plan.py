@@ -59,7 +59,9 @@ class Plan:
         self, previous: Sequence[Row], candidates: Mapping[NodeId, Candidate], replicas: int
     ) -> None:
         self.table: list[Row] = [[] for _ in previous]
-        self._previous, self._candidates, self._replicas = previous, candidates, replicas
+        self._previous = previous
+        self._candidates = candidates
+        self._replicas = replicas
         self._zone_of = {
             node: candidate.zone if replicas > 1 else "" for node, candidate in candidates.items()
         }

@@ -58,7 +58,10 @@ class Planner(Component):
         creation: ShardedCreation,
     ) -> None:
         self._creation = creation
-        self._root, self._assignments, self._jobs, self._supervisor = root, assignments, jobs, supervisor
+        self._root = root
+        self._assignments = assignments
+        self._jobs = jobs
+        self._supervisor = supervisor
         self._map, self._placed = assignments.map, root.keyspaces.placed
         self._unchecked: deque[int] = deque()
         self._check_at_s = 0.0

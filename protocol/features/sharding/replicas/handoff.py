@@ -28,7 +28,9 @@ class Handoffs:
     """Both sides of the handoff protocol for one shard replica. `attempts` yields numbers unique to this process."""
 
     def __init__(self, peers: ShardPeers, sync: SyncReceiver, attempts: Iterator[int]) -> None:
-        self._peers, self._sync, self._attempts = peers, sync, attempts
+        self._peers = peers
+        self._sync = sync
+        self._attempts = attempts
         self._attempt = next(attempts)
         self._asked: set[NodeId] = set()
         self.confirmed: set[NodeId] = set()
@@ -39,7 +41,9 @@ class Handoffs:
     def reset(self) -> None:
         """Invalidate all requests and confirmations, because this replica has frozen, changed or resumed."""
         self._attempt = next(self._attempts)
-        self._asked, self.confirmed, self._requests = set(), set(), {}
+        self._asked = set()
+        self.confirmed = set()
+        self._requests = {}
 
     def on_peer_lost(self, node: NodeId) -> None:
         """Discard a peer's confirmation, because the peer may have lost its disk since."""

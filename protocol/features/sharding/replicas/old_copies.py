@@ -38,7 +38,9 @@ class OldCopies:
     """Decides which of this node's shard replicas are withheld."""
 
     def __init__(self, host: ShardHost, local: LocalReplicas) -> None:
-        self._root, self._map, self._local = host.root, host.map, local
+        self._root = host.root
+        self._map = host.map
+        self._local = local
         self.given_away: set[ShardId] = set()
         """The shards that other members have taken over from this node's old copy.
 

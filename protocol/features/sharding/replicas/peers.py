@@ -43,7 +43,9 @@ class ShardPeers(ClusterView):
         lost_successors: Callable[[], set[NodeId]],
     ) -> None:
         super().__init__(membership, shard_map.me, run)
-        self._map, self._shard, self.first_run = shard_map, shard, first_run
+        self._map = shard_map
+        self._shard = shard
+        self.first_run = first_run
         self._root = root
         self.connected: dict[NodeId, ShardPeer] = {}
         self._lost_successors = lost_successors

@@ -105,7 +105,9 @@ class ShardReplica:
         assert definition.placement is not None
         root, me = host.root, host.map.me
         self._host, self._config = host, root.config
-        self.definition, self.placement, self.row = definition, definition.placement, row
+        self.definition = definition
+        self.placement = definition.placement
+        self.row = row
         self.shard = (row.keyspace, row.shard)
         store = root.store.shard(row.number)
         last_lineage = max([last_lineage, *(lineage for node, lineage in store.coverage() if node == me)])
@@ -305,7 +307,9 @@ class ShardReplica:
         self._all.on_durable(turn, commit_number)
         # A replica that now stays idle must not keep this commit's values in memory.
         replica = self.components.replica
-        replica.committed_entries, replica.displaced_entries, replica.to_announce = [], [], ([], {})
+        replica.committed_entries = []
+        replica.displaced_entries = []
+        replica.to_announce = ([], {})
         if self.state is ReplicaState.FILLING and not self.components.first_sync.is_pending:
             self._set_state(turn, ReplicaState.READY)
 
@@ -455,7 +459,9 @@ class ShardReplica:
             or self.completeness is Completeness.DAMAGED  # a repair starts after several differing digests
             or (is_unsettled and now_s >= self._last_status_s + self._config.shard_repeat_status_s)
         ):
-            self._last_status, self._last_status_s, self._owes_status = timeless, now_s, False
+            self._last_status = timeless
+            self._last_status_s = now_s
+            self._owes_status = False
             turn.send(self.peers.links(), status)
             self.greet(turn)
 

@@ -16,7 +16,9 @@ class ReplicaLinks(Component):
     """Tells the overlay which reachable members hold, or are assigned to, a shard that this node holds."""
 
     def __init__(self, overlay: Overlay, shard_map: ShardMap, local: LocalReplicas) -> None:
-        self._overlay, self._map, self._replicas = overlay, shard_map, local.replicas
+        self._overlay = overlay
+        self._map = shard_map
+        self._replicas = local.replicas
         self._inputs = (0, 0)
 
     def tick(self, turn: Turn) -> None:

@@ -36,7 +36,9 @@ class ShardMap:
     """Reports which members are assigned to a shard, which hold it, and which of them should serve a request."""
 
     def __init__(self, membership: Membership, keyspaces: Keyspaces, node: NodeId, run: int) -> None:
-        self.me, self._run, self._membership = node, run, membership
+        self.me = node
+        self._run = run
+        self._membership = membership
         self.directory = keyspaces.shard_directory
         self.reachable: frozenset[NodeId] = frozenset([node])
         """This node, and the members that a request could reach at the last `refresh`."""
@@ -146,7 +148,9 @@ class ShardMap:
 
     def locate(self, shard: ShardId, placement: Placement) -> ShardLocation:
         """Return the state of a shard, according to what its replicas have published."""
-        assigned, ready, holders = self.assigned(shard), self.servers(shard), self.holders(shard)
+        assigned = self.assigned(shard)
+        ready = self.servers(shard)
+        holders = self.holders(shard)
         filling = sorted(
             holder for holder in holders if holders[holder] == Holding.FILLING and holder in self.reachable
         )

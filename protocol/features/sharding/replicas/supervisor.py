@@ -46,7 +46,10 @@ class ShardSupervisor(Component):
     """Makes this node's shard replicas follow the assignment."""
 
     def __init__(self, host: ShardHost, local: LocalReplicas) -> None:
-        self._host, self._local, self._map, self._root = host, local, host.map, host.root
+        self._host = host
+        self._local = local
+        self._map = host.map
+        self._root = host.root
         self._config, self._placed = host.root.config, host.root.keyspaces.placed
         self.is_leaving = False
         """Whether this node asks for all its replicas to be moved to other members."""

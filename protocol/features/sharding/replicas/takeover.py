@@ -25,7 +25,10 @@ class PrimaryRole:
     def __init__(
         self, peers: ShardPeers, versions: VersionVector, attempts: Iterator[int], wait_s: float
     ) -> None:
-        self._peers, self._versions, self._attempts, self._wait_s = peers, versions, attempts, wait_s
+        self._peers = peers
+        self._versions = versions
+        self._attempts = attempts
+        self._wait_s = wait_s
         self.is_preferred = False
         """Whether this replica is the primary according to the shard map."""
         self.deadline_s = inf
@@ -61,7 +64,9 @@ class PrimaryRole:
             self.take_over(turn, ())
 
     def resign(self) -> None:
-        self.is_preferred, self.deadline_s, self._awaited = False, inf, {}
+        self.is_preferred = False
+        self.deadline_s = inf
+        self._awaited = {}
 
     def on_takeover(self, node: NodeId, takeover: Takeover) -> None:
         self._successors[node] = takeover.attempt

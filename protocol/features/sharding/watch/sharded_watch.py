@@ -119,7 +119,9 @@ class ShardedWatch:
     def resync(self) -> None:
         """Start over with a listing of all shards, because a client cannot discard the keys of only one."""
         self.close()
-        self.positions, self._list_existing, self._needs_resync = {}, True, True
+        self.positions = {}
+        self._list_existing = True
+        self._needs_resync = True
 
     def close(self) -> None:
         """Stop polling. `take_polls` then returns the polls that release the replicas' watchers."""
@@ -137,7 +139,9 @@ class ShardedWatch:
         if self._needs_resync:
             return WatchUpdate([], {}, has_more=True, unavailable=[], is_resync=True)
         changes: list[KeyChange] = []
-        moved, size, backlogged = {}, 0, set(self._backlogged)
+        moved = {}
+        size = 0
+        backlogged = set(self._backlogged)
         for shard, result in self._undelivered.items():
             size += sum(change_bytes(change.key, change.value) for change in result.changes)
             if changes and size > SCAN_BYTES_MAX:

@@ -80,7 +80,10 @@ class Collection:
     """The state that all copies of one `sql keep DIR --receive-only` share. `node` is the worker threads' client."""
 
     def __init__(self, bridge: Bridge, node: Client, *, may_discard: bool, history_s: float) -> None:
-        self.bridge, self.node, self.may_discard, self.history_s = bridge, node, may_discard, history_s
+        self.bridge = bridge
+        self.node = node
+        self.may_discard = may_discard
+        self.history_s = history_s
         self.reports, self._lock = RecentReports(node), threading.Lock()
         self._holders: dict[tuple[int, int], tuple[str, Path]] = {}
         """The keyspace and the path of each open copy, by the device and inode of its lock file."""
@@ -141,9 +144,13 @@ class CollectedCopy:
     """
 
     def __init__(self, collection: Collection, keyspace: str, path: Path) -> None:
-        self._collection, self.keyspace, self.path = collection, keyspace, path
+        self._collection = collection
+        self.keyspace = keyspace
+        self.path = path
         bridge = collection.bridge
-        self.name, self.cluster_id, self.clock = bridge.name, bridge.cluster_id, bridge.clock
+        self.name = bridge.name
+        self.cluster_id = bridge.cluster_id
+        self.clock = bridge.clock
         self.log: Callable[[str], None] = self._log
         self.source: Source | None = None
         """The keyspace to follow. If it is None, the next update closes the file."""
@@ -209,8 +216,12 @@ class CollectedCopy:
         `reach` is the slowest class of updates that the calling worker thread serves. A slower update is left to
         another thread.
         """
-        began_s, changes, was_open = time.monotonic(), self.changes, self.is_open
-        self._reach, self._progress_s, self._is_postponed = reach, began_s, False
+        began_s = time.monotonic()
+        changes = self.changes
+        was_open = self.is_open
+        self._reach = reach
+        self._progress_s = began_s
+        self._is_postponed = False
         with self._lock:
             outcome, awaited = self._attempt()
         now_s, self.transfer = time.monotonic(), None
@@ -301,7 +312,9 @@ class CollectedCopy:
         return failed._replace(problems=(problem,)), problem
 
     def _update(self) -> tuple[Outcome, str]:
-        source, was_written, self.is_written = self.source, self.is_written, False
+        source = self.source
+        was_written = self.is_written
+        self.is_written = False
         if source is not None and not self._collection.has_directory:
             raise OSError(
                 "its directory was moved, replaced or unmounted; put it back, or restart the command"

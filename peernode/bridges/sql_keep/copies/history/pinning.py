@@ -47,7 +47,9 @@ class StatePinner:
     """
 
     def __init__(self, file: SqliteFile, age_s: float, now_ms: Callable[[], int]) -> None:
-        self._file, self._is_enabled, self._now_ms = file, age_s >= PINNED_S, now_ms
+        self._file = file
+        self._is_enabled = age_s >= PINNED_S
+        self._now_ms = now_ms
         self._retry_s = self._lost_s = -math.inf
 
     def before_eviction(self, log: SegmentLog, surviving: list[str]) -> None:

@@ -92,7 +92,10 @@ class HistoryReader:
     def __init__(
         self, directory: Path, checksums: PageChecksums, read: PageReader, settled: Position
     ) -> None:
-        self._directory, self._checksums, self._read, self._settled = directory, checksums, read, settled
+        self._directory = directory
+        self._checksums = checksums
+        self._read = read
+        self._settled = settled
         self._segments = list(list_segments(directory))
 
     def states(self) -> Iterator[State]:

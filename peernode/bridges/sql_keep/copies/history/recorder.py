@@ -74,7 +74,10 @@ class HistoryRecorder:
     def __init__(
         self, file: SqliteFile, age_s: float, log: Callable[[str], None], clock: ClusterClock
     ) -> None:
-        self._file, self._age_s, self._log, self._clock = file, age_s, log, clock
+        self._file = file
+        self._age_s = age_s
+        self._log = log
+        self._clock = clock
         self._pinner = StatePinner(file, age_s, self._now_ms)
         self._directory = history_path(file.path)
         self._opened: SegmentLog | None = None

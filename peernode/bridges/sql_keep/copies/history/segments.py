@@ -106,7 +106,9 @@ class SegmentLog:
     """
 
     def __init__(self, directory: Path, age_s: float, listener: EvictionListener | None) -> None:
-        self.directory, self._age_s, self._listener = directory, age_s, listener
+        self.directory = directory
+        self._age_s = age_s
+        self._listener = listener
         self.sizes = list_segments(directory)
         self.bytes_max = FILE_HISTORY_BYTES_MAX
         """The size that the history may have, as of the last `prune`."""
