@@ -189,6 +189,27 @@ def test_no_function_has_too_many_branches() -> None:
     )
 
 
+def test_no_variable_is_named_it() -> None:
+    """Each variable and parameter of the source is named after what it holds."""
+
+    def is_bad(node: ast.AST) -> bool:
+        return isinstance(node, ast.Name) and node.id == "it"
+
+    assert_none(matching_nodes(is_bad, python_files("protocol", "peernode")))
+
+
+def test_no_statement_joins_three_assignments() -> None:
+    """No statement of the source has the form `a, b, c = x, y, z`."""
+
+    def is_bad(node: ast.AST) -> bool:
+        match node:
+            case ast.Assign(targets=[ast.Tuple()], value=ast.Tuple(elts=values)):
+                return len(values) >= 3 and not any(isinstance(value, ast.Starred) for value in values)
+        return False
+
+    assert_none(matching_nodes(is_bad, python_files("protocol", "peernode")))
+
+
 def test_no_comment_marks_unfinished_work() -> None:
     """No file has a to-do comment. Unfinished work belongs in the issue tracker."""
     marks = r"\b(TO" r"DO|FIX" r"ME|XX" r"X|HA" r"CK)\b"

@@ -104,7 +104,8 @@ def leaf_remarks(leaf: Leaf) -> list[str]:
     if leaf.get("replaced"):
         return ["replaced"]
     bridges = [
-        f"{bridge['command']} {bridge['place']}: {bridge['state'] if bridge['equal'] is None else EQUALITY[bridge['equal']]}"
+        f"{bridge['command']} {bridge['place']}: "
+        f"{bridge['state'] if bridge['equal'] is None else EQUALITY[bridge['equal']]}"
         for bridge in leaf["bridges"]
     ]
     problems = leaf.get("site_problems", [CLONED] * leaf["cloned"] + leaf["problems"])  # 0.5 lacks the field

@@ -146,7 +146,8 @@ class TableComparison:
         """Yield the keys of the table in batches. Only SQLite allows a NULL in a key, and such keys come first."""
         backend, table = self._backend, self._table
         columns = [f"{table.sql}.{table.columns[column]}" for column in table.key]
-        select = f"SELECT {', '.join(backend.select_sql(table, column) for column in table.key)} FROM {table.sql} WHERE"
+        selected = ", ".join(backend.select_sql(table, column) for column in table.key)
+        select = f"SELECT {selected} FROM {table.sql} WHERE"
         order = f"ORDER BY {', '.join(columns)} LIMIT {BRIDGE_BATCH_KEYS_MAX}"
         has_null = " OR ".join(f"{column} IS NULL" for column in columns)
         with self._read_transaction():

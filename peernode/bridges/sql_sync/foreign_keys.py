@@ -270,7 +270,8 @@ class PostgresCascades(Cascades):
             pairs = zip(foreign_key.columns, foreign_key.parent_columns, strict=True)
             matches = " AND ".join(f"parent.{target} = child.{column}" for column, target in pairs)
             if self._backend.run(
-                f"SELECT 1 FROM {foreign_key.child} AS child WHERE {where} AND num_nulls({', '.join(foreign_key.columns)}) = 0"
+                f"SELECT 1 FROM {foreign_key.child} AS child WHERE {where}"
+                f" AND num_nulls({', '.join(foreign_key.columns)}) = 0"
                 f" AND NOT EXISTS (SELECT FROM {foreign_key.parent} AS parent WHERE {matches})",
                 *key_parts,
             ):

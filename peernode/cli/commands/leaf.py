@@ -20,7 +20,6 @@ from ..leaf_list import Patience, all_leaves, joined_problems, member_problems, 
 from ..output import EXIT_DEGRADED, format_age
 from .members import tags_text
 
-
 # The maximum widths of the texts that a leaf chooses itself, so that one leaf cannot spoil the whole table.
 VERSION_COLUMNS_MAX = 16
 TAGS_COLUMNS_MAX = 48

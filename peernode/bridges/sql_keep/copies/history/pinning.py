@@ -97,7 +97,7 @@ class StatePinner:
 
     def has_recent_loss(self, log: SegmentLog) -> bool:
         """Return whether the history has lost its day-old state for lack of space, within `LOSS_REPORTED_S`."""
-        recorded = (start_s(marker.name) for marker in log.directory.glob("*.loss"))
+        recorded = (start_s(loss.name) for loss in log.directory.glob("*.loss"))
         return self._is_enabled and max([self._lost_s, *recorded]) > log.now_s() - LOSS_REPORTED_S
 
     def _pin_if_needed(self, log: SegmentLog, surviving: list[str], pinned: list[Path], old_ms: int) -> None:
