@@ -15,7 +15,12 @@ from .machines import check_sections, examples_in, parse_examples, two_machines,
 
 KEEP_PAGE, SYNC_PAGE = "docs/guide/sqlite-failover.md", "docs/guide/sql-sync.md"
 COPIES_PAGE = "docs/guide/sqlite-copies.md"
-COPIES = ("Send a file and receive a copy", "Replace the sender's machine", "Collect many files")
+COPIES = (
+    "Send a file and receive a copy",
+    "Replace the sender's machine",
+    "Collect many files",
+    "When the file is restored or replaced",
+)
 REFERENCE = "docs/reference/sql.md"
 KEEP = (
     "Replicate a SQLite file with failover",
@@ -68,7 +73,7 @@ def test_examples_are_found_and_must_be_run():
 
 
 def test_sql_copies(machines):
-    """The examples of the fixed roles copy a file, and move its sender to another machine."""
+    """The examples of the fixed roles copy a file, move its sender, and recover the version before a change."""
     a, b = machines
     a.run("sqlite3 till.db 'CREATE TABLE sale (item)'")
     with examples_in(COPIES_PAGE, COPIES) as examples:
@@ -81,7 +86,16 @@ def test_sql_copies(machines):
         collector.terminate()
         sender.terminate()
         b.run(examples.take("peernode sql recover"))
-        b.start(examples.take("peernode sql keep till.db"), says="b sends till.db")
+        successor = b.start(examples.take("peernode sql keep till.db"), says="b sends till.db")
+        b.run("sqlite3 -cmd '.timeout 30000' till.db \"INSERT INTO sale VALUES ('watched')\"")
+        b.run_until("sqlite3 -readonly shop17.db 'SELECT item FROM sale'", says="watched")
+        successor.terminate()
+        successor.wait()
+        b.run("sqlite3 till.db 'DELETE FROM sale'")
+        b.start("peernode sql keep till.db -k till/shop17 --send-only", says="no sender has watched")
+        b.run(examples.take("peernode health --seen"))
+        b.run(examples.take("peernode sql recover till.db --previous"))
+        assert b.run("sqlite3 NEW 'SELECT item FROM sale'") == "watched\n"
 
 
 def test_sql_keep(machines):
