@@ -139,7 +139,7 @@ class ProblemClock:
         with suppress(msgspec.DecodeError):
             self._sites = msgspec.json.decode(saved, type=dict[str, SiteHistory])
         self._observed_s = self._saved_s = now_s
-        self._saved_sites = self._episodes().keys()
+        self._saved_sites = self._absences()
 
     def observe(
         self,
@@ -174,10 +174,17 @@ class ProblemClock:
             site: history for site, history in self._sites.items() if history.episode or history.delays_s
         }
         is_due = self._observed_s >= self._saved_s + min(intervals_s, default=inf)
-        if not (is_due or episodes.keys() != self._saved_sites or (is_final and troubled)):
+        if not (is_due or self._absences() != self._saved_sites or (is_final and troubled)):
             return None
-        self._saved_s, self._saved_sites = self._observed_s, episodes.keys()
+        self._saved_s, self._saved_sites = self._observed_s, self._absences()
         return msgspec.json.encode(troubled)
+
+    def _absences(self) -> dict[str, bool]:
+        """Return whether each site that has an episode is absent.
+
+        A return is saved at once. After a crash, the next absence would otherwise continue the one that has ended.
+        """
+        return {site: history.absence_s > 0 for site, history in self._sites.items() if history.episode}
 
     def _episodes(self) -> dict[str, Episode]:
         return {site: history.episode for site, history in self._sites.items() if history.episode}

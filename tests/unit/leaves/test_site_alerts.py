@@ -145,6 +145,16 @@ def test_a_duration_survives_a_restart_and_omits_a_pause() -> None:
     assert clock.observe({"b": AWAY}, {}, 86_400)["b"].problem_ms == 42_000
 
 
+def test_an_absence_that_has_ended_does_not_continue_after_a_power_cut() -> None:
+    """The shop returns from a holiday, and the power fails a moment later. The server boots first."""
+    clock, saved = ProblemClock(b"", 0), b""
+    for now_s in range(0, 3 * DAY_S + 300, 30):
+        is_away = now_s < 3 * DAY_S + 240
+        clock.observe({"a": AWAY * is_away}, {}, now_s, ["a"] * is_away)
+        saved = clock.take_unsaved(is_final=False) or saved
+    assert ProblemClock(saved, 0).observe({"a": AWAY}, {}, 5, ["a"])["a"].absence_ms == 5000
+
+
 def test_a_new_box_ends_the_alert_of_the_old_one() -> None:
     """The old identity vanishes from the list, and the new one is reported as fine."""
     alerts = SiteAlerts(Patience(1000))
