@@ -51,6 +51,8 @@ def test_series_of_writes_takes_one_sync_each(tmp_path: Path, monkeypatch: pytes
 
 SYNC_S, CLIENT_S = 0.005, 0.0003
 """The duration of a slow sync, and the time from a response to the client's next request."""
+ANNOUNCED_S = 0.004
+"""A time after a commit at which its outcome has been sent, but its values are not durable."""
 
 
 async def slow_voters(simulation: Simulation, one_way_s: float, policy: str = "coordinated") -> list[Host]:
@@ -102,7 +104,7 @@ def test_voters_supply_the_values_of_a_coordinator_that_has_crashed(tmp_path, mo
     async def scenario(simulation: Simulation) -> None:
         first, *others = await slow_voters(simulation, 0.0003)
         await first.ask(lambda ref: Put(ref, KEYSPACE, b"key", b"v"))
-        await trio.sleep(SYNC_S / 2)
+        await trio.sleep(ANNOUNCED_S)
         await first.kill()
         snapshot = await others[0].ask(lambda ref: QuorumRead(ref, ((KEYSPACE, b"key"),)))
         assert [current.value for current in snapshot.values.values()] == [b"v"]
@@ -136,7 +138,7 @@ def test_new_primary_waits_for_the_values_of_an_announced_commit(tmp_path, monke
 
         (primary,) = serving()
         await primary.ask(lambda ref: Put(ref, KEYSPACE, b"key", b"new"))
-        await trio.sleep(SYNC_S / 2)
+        await trio.sleep(ANNOUNCED_S)
         await primary.kill()
         await simulation.until(serving, "a new primary")
         (successor,) = serving()
