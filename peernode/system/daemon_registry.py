@@ -284,6 +284,14 @@ def has_nodes(name: str | None = None) -> bool:
     return False
 
 
+def has_chosen_home(name: str | None = None) -> bool:
+    """Return whether PEERNODE_HOME names a directory of this user that has a node, optionally one with `name`.
+
+    While that node is down, its clients must not turn to a shared daemon, which may belong to another cluster.
+    """
+    return bool(path_variable("PEERNODE_HOME")) and has_nodes(name) and home().stat().st_uid == os.getuid()
+
+
 def _is_locked(lock: Path) -> bool:
     """Return whether a process holds the lock on a data directory's lock file (see `DataDir`)."""
     try:

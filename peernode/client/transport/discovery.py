@@ -32,7 +32,8 @@ def find_socket(
     if node is None and (from_env := read_variable("PEERNODE_NODE")):
         node, name_source = from_env.lower(), " (the name comes from PEERNODE_NODE)"
     daemons = [daemon for daemon in daemon_registry.reachable_daemons() if cluster in (None, daemon.cluster)]
-    if not any(node in (None, daemon.name) for daemon in daemons):
+    is_running = any(node in (None, daemon.name) for daemon in daemons)
+    if not is_running and (cluster is not None or not daemon_registry.has_chosen_home(node)):
         daemons += [daemon for daemon in shared_daemons() if cluster in (None, daemon.cluster)]
     if node is not None:
         return _by_name(daemons, node, note, name_source)

@@ -15,7 +15,7 @@ from tempfile import TemporaryDirectory
 import msgpack
 import pytest
 
-from peernode.client import Client, PeernodeError, find_socket
+from peernode.client import Client, NoDaemon, PeernodeError, find_socket
 from peernode.frontends.dispatch import METHODS
 from peernode.system.socket_group import DIRECTORY, group_id, is_trusted, share
 
@@ -170,6 +170,22 @@ def test_socket_in_a_shared_writable_directory_is_not_trusted(monkeypatch: pytes
             found.append(is_trusted(path, os.getuid()))
         assert found == [True, False, False]
         assert not is_trusted(path, USER)
+
+
+def test_client_of_a_stopped_node_does_not_turn_to_a_shared_daemon(
+    daemons: Daemons, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """An application that starts before its own daemon must not read and write another cluster meanwhile."""
+    (shared := tmp_path / "other.b.sock").touch()
+    monkeypatch.setattr("peernode.system.socket_group.DIRECTORY", tmp_path)
+    monkeypatch.setenv("PEERNODE_HOME", str(daemons.home))
+    assert find_socket() == shared
+
+    daemons("a").start().terminate()
+
+    with pytest.raises(NoDaemon):
+        find_socket()
+    assert find_socket(node="b") == find_socket(cluster="other") == shared
 
 
 def test_other_user_is_informed_of_the_running_daemon(daemons: Daemons) -> None:
