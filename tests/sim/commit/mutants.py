@@ -85,7 +85,7 @@ def coordinators_share_txids(patch):
     patch.setattr(role_wiring, "validate_step", noop)
 
 
-@caught_by(random_faults(77), "C7")
+@caught_by(random_faults(7), "C7")
 def retries_undecided_attempt(patch):
     """On a timeout, the coordinator starts a new attempt while the previous one is undecided."""
 
@@ -180,7 +180,7 @@ def takes_no_shared_locks(patch):
     patch.setattr(LockTable, "acquire", lock_writes_only)
 
 
-@caught_by(random_faults(3), "C7")
+@caught_by(random_faults(13), "C7")
 def ignores_duplicate_requests(patch):
     """A voter does not know which transaction a request id belongs to."""
     patch.setattr(LocalVoter, "_find_duplicate", noop)
@@ -213,7 +213,7 @@ def votes_after_epoch_ended(patch):
     patch.setattr(LocalVoter, "_has_epoch_ended", noop)
 
 
-@caught_by(random_faults(137), "C5")
+@caught_by(random_faults(266), "C5")
 def votes_before_state_transfer(patch):
     """A new voter votes before its state transfer is complete."""
     patch.setattr(StateTransferManager, "_is_complete", lambda *_: True)
@@ -247,13 +247,13 @@ def transfer_omits_anonymous_commits(patch):
     wrap(patch, TxnRecords, "commits_of", requested_commits_of)
 
 
-@caught_by(random_faults(425), "C7")
+@caught_by(random_faults(83), "C7")
 def transfer_omits_request_ids(patch):
     """A state transfer does not import the commits of earlier requests."""
     patch.setattr(TxnRecords, "import_commit", noop)
 
 
-@caught_by(random_faults(37), "C2")
+@caught_by(random_faults(0), "C2")
 def votes_after_rollback(patch):
     """A node keeps voting after its store was lost or rolled back."""
     patch.setattr(VoterSets, "is_active_voter", lambda self, group: self._me in self.voters(group))
