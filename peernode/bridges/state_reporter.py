@@ -58,6 +58,12 @@ class StateReporter:
     def is_daemon_stopping(self) -> bool:
         return self.daemon_stops_at_s < math.inf
 
+    def confirm_stop(self) -> bool:
+        """Ask the daemon again whether it is stopping. The last response may have come from before its restart."""
+        with suppress(PeernodeError):
+            self._call(**self._sent)
+        return self.is_daemon_stopping
+
     def delay_stop(self, warning: str) -> None:
         """As a failover writer, have a stopping daemon wait for this command. It takes effect with the next `send`.
 

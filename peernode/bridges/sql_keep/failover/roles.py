@@ -496,7 +496,7 @@ class SqliteFailover:
         if self._command:
             self._bridge.log_state(f"stopping {self._command[0]}, because {STOP_CAUSE}")
             return True
-        if not self._has_standby():
+        if not (self._has_standby() and self._bridge.state.confirm_stop()):
             return False
         self._bridge.log_state(f"making {self._name} read-only, because {STOP_CAUSE}")
         with self._bridge.tolerating(*TRANSIENT_ERRORS):  # the last commits are published all the same
