@@ -116,6 +116,10 @@ from peernode.protocol.antientropy.chunk_merger import ChunkMerger
 ChunkMerger.merge_chunk = lambda *_: None
 """
 """Code that keeps a daemon's sync sessions from ending, like a very large store."""
+RELEASE_NEVER_FILLS = """
+from peernode.protocol.antientropy.receiver import SyncReceiver
+SyncReceiver._merge_chunk = lambda *_: None
+"""
 
 
 def test_released_seed_keeps_serving_while_a_new_node_fills(
@@ -137,7 +141,7 @@ def test_a_joiner_can_be_ready_before_its_seed_serves(
 ) -> None:
     """`Daemon.start` and `cluster up` therefore wait for the seed too, with a probe that has to detect this."""
     with released(released_code(SCHEMA_6, tmp_path_factory)) if is_released else nullcontext():
-        seed = daemons("seed").start(prefix=patched(NEVER_FILLS))
+        seed = daemons("seed").start(prefix=patched(RELEASE_NEVER_FILLS if is_released else NEVER_FILLS))
     (joiner := daemons("joiner")).launch("--seed", seed.address)
     wait_until(lambda: "(through seed)" in joiner.out.read_text(), what="the joiner to be ready")
     with seed.connect() as node:

@@ -81,7 +81,7 @@ def test_clients_report_a_lease_that_ended_in_a_suspend(daemons: Daemons, progra
     machine = Machine(daemons.home, "laptop")
     with holder(daemons, sys.executable, "-P", "-c", machine.patch + program) as process:
         machine.skip(HOUR_S)
-        assert "Conflict" in process.communicate("\n", timeout=DEADLINE_S)[1]
+        assert "LockLost" in process.communicate("\n", timeout=DEADLINE_S)[1]
 
 
 def test_near_cache_serves_nothing_from_before_a_suspend(daemons: Daemons) -> None:
