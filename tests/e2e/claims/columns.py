@@ -244,9 +244,11 @@ def check_ok_to_stop(bed: Testbed, name: str) -> None:
 
 
 def ok_to_stop_obstacle(bed: Testbed, name: str) -> object:
-    """The answer is yes. Only the one hub of sites behind NAT adds a warning."""
+    """The answer is yes. Only the one hub of sites behind NAT, or a failover writer, adds a warning."""
     result = bed.command(name, "ok-to-stop")
     warning = r"  warning: .* no other member can relay\n" if name == bed.truth.hub else ""
+    kept = re.escape(str(bed.home / name / "kept.db"))
+    warning += rf"(  warning: `sql keep {kept}`: this node is the writer, .*\n)?"
     is_yes = result.returncode == 0 and re.fullmatch(f"ok to stop\n{warning}", result.stdout)
     return not is_yes and result.stdout + result.stderr
 
