@@ -123,6 +123,17 @@ def test_example_features_list_all_their_files() -> None:
         assert mentioning <= documented, feature
 
 
+# The manual
+
+
+def test_pages_for_users_link_to_no_source() -> None:
+    """The guides, operations pages and references state each rule, instead of linking to the code that has it."""
+    pages = [
+        page for part in ("guide", "operations", "reference") for page in (ROOT / "docs" / part).glob("*.md")
+    ]
+    assert_none(lines_with(r"\]\((\.\./)+(peernode|protocol)\b(?![^)]*\.md[#)])", pages))
+
+
 # Generated pages
 
 

@@ -21,9 +21,7 @@ from .markdown import page, table
 
 INTRODUCTION = """\
 These are the limits that you can meet when you use peernode. They are fixed, unless a row names an option. The
-[glossary](../glossary.md) defines the terms. The sizes of internal queues, caches and messages are explained where
-they are defined, mostly in [protocol/limits.py](../../protocol/limits.py) and
-[peernode/limits.py](../../peernode/limits.py)."""
+[glossary](../glossary.md) defines the terms."""
 
 VALUES = {
     **vars(protocol_limits),
