@@ -135,11 +135,15 @@ def lack_room(world: World, leaf: Host, key: Key, partner: Key) -> None:
 
 
 def damage(world: World, leaf: Host, member: Host, key: Key) -> None:
-    """Flip a bit in a row of a key that all nodes agree on. An operator writes it again if no leaf may."""
+    """Flip a bit in a row of a key. An operator writes it again if no leaf may.
+
+    The row may still be on its way to a leaf. That leaf then cannot read the key until the row is repaired.
+    """
     values, held = world.read(member, key), {it: world.read(it, key) for it in world.leaves}
     owners = ((full_key, owner_of(entry)) for full_key, entry in member.disk.entries.items())
     rows = [it for it, owner in owners if owner and (NAMES.get(owner[0]), owner[1]) == key]
     corrupt(member.disk, row := world.rng.choice(rows))
+    lacking = [it for it in held if held[it] != values and row not in it.disk.entries]
     world.checks.may_differ = True
     world.restart(member)
     if world.rng.random() < 0.5:
@@ -149,9 +153,8 @@ def damage(world: World, leaf: Host, member: Host, key: Key) -> None:
         serve_from(world, other, member, 10, is_compared=False)
     serve_from(world, leaf, member, 10, is_compared=False)
     require_passage(world, leaf, within_s=10)
-    is_kept = all(
-        world.read(it, key) in (held[it], values) for it in held
-    )  # an update may have been in flight
+    shown = {it: world.shown(it, key) for it in held}
+    is_kept = all(shown[it] in (held[it], values) or (shown[it] is None and it in lacking) for it in held)
     require(is_kept, f"only copy: a leaf has dropped {key}")
     if writers:
         world.until(lambda: row not in member.disk.unreadable, 20, f"only copy: {key} stays damaged")
@@ -159,6 +162,9 @@ def damage(world: World, leaf: Host, member: Host, key: Key) -> None:
     else:
         world.put(member, key, seen=values)
         world.until(lambda: row not in member.disk.unreadable, 20, f"converges: {key} stays damaged")
+    world.until(
+        lambda: all(world.shown(it, key) is not None for it in lacking), 10, f"converges: {key} stays lost"
+    )
 
 
 def require_passage(

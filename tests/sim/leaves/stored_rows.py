@@ -1,6 +1,5 @@
 """Starts members with a leaf, and shows how a member has stored a key."""
 
-from peernode.protocol.errors import RequestError
 from peernode.protocol.keyspaces.definitions import define
 
 from ..cluster.checks import require
@@ -16,11 +15,6 @@ class DamagedWorld(World):
 
     def _check_rollback(self, leaf):
         pass
-
-    def shown(self, host, key):
-        """Return what `read` does, or None if the read fails."""
-        entry = host.node.queries.root_store.get(*key, self.instant(host))
-        return None if isinstance(entry, RequestError) else self.read(host, key)
 
     def damage(self, hub, *full_keys):
         """Corrupt rows while the hub is stopped, and give the leaves time to return."""

@@ -99,6 +99,22 @@ def hidden_rows_return():
     world.finish()
 
 
+def hidden_row_on_its_way():
+    """A leaf has the rest of the set. It shows no part of it, and all of it once the row has returned."""
+    world, hub = start()
+    world.add(world.a, SET)
+    world.advance(0.5)
+    world.uplinks[world.b].holds_down = True
+    world.add(world.a, SET)
+    world.go_away(world.a)
+    members, rows = world.read(hub, SET), hidden_rows(hub.disk, hub.disk.get(*stored_as(SET)))
+    world.damage(hub, *({(it.keyspace, it.key) for it in rows} - world.b.disk.entries.keys()))
+    require(world.shown(world.b, SET) is None, "claims: a part of a key is shown")
+    world.come_back(world.a)
+    require(world.shown(world.b, SET) == members, "repaired: the leaf does not get the key back")
+    world.finish()
+
+
 def entries_of_hidden_rows_return():
     """Meanwhile, a leaf has changed each key."""
     world, hub = start()
@@ -302,6 +318,7 @@ def nothing_returns(patch):
 
 
 @caught_by(hidden_rows_return, "claims")
+@caught_by(hidden_row_on_its_way, "claims")
 def incomplete_key_kept(patch):
     "A leaf keeps the rows of a key that came before the damaged one."
     patch.setattr(Comparison, "_drop_incomplete", noop)

@@ -26,7 +26,7 @@ from . import clock_scripts, hub_scripts, scripts
 from .runs import play
 
 
-@pytest.mark.seeds(200, sample=4, pinned=(295, 436, 569, 634, 811))
+@pytest.mark.seeds(200, sample=4, pinned=(284, 295, 300, 435, 436, 569, 634, 811))
 def test_random_schedule(seed):
     """All invariants hold under random clients and faults."""
     play(seed)
@@ -252,6 +252,12 @@ def stale_time_ignored(patch):
 def stale_time_followed(patch):
     "A leaf follows a member that its own clock shows to be behind."
     patch.setattr(leaf_time, "_is_clock_behind", lambda *_: False)
+
+
+@caught_by(clock_scripts.leaf_resumes_later_than_its_hub, "last write|no rollback")
+def own_resumed_time_ignored(patch):
+    "A leaf whose clock has gone back follows a member that has resumed at an earlier time."
+    during(patch, leaf_time.LeafTime, "follow", ClusterTime, "own_ms", ClusterTime.steady_ms)
 
 
 @caught_by(clock_scripts.hub_boots_at_its_shutdown_time, "last write|no rollback")

@@ -80,6 +80,11 @@ class World(Fleet):
             return frozenset(it.value or name for name, it in packed.decode(entry.value).items())
         return frozenset() if entry is None else frozenset([entry.value])
 
+    def shown(self, host: Host, key: Key) -> Values | None:
+        """Return what `read` does, or None if the read fails."""
+        entry = host.node.queries.root_store.get(*key, self.instant(host))
+        return None if isinstance(entry, RequestError) else self.read(host, key)
+
     def put(
         self,
         host: Host,
