@@ -134,6 +134,13 @@ def test_pages_for_users_link_to_no_source() -> None:
     assert_none(lines_with(r"\]\((\.\./)+(peernode|protocol)\b(?![^)]*\.md[#)])", pages))
 
 
+def test_the_manual_is_short() -> None:
+    """Without its generated pages, the manual has fewer than 80,000 words, counted as `wc -w` does."""
+    generated = {ROOT / "docs/reference" / name for name in ("cli.md", "limits.md", "log-events.md")}
+    pages = set((ROOT / "docs").rglob("*.md")) - generated
+    assert sum(len(page.read_text().split()) for page in pages) < 80_000
+
+
 # Generated pages
 
 
