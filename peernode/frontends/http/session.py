@@ -34,7 +34,7 @@ from .messages import JSON, HttpError, HttpRequest, HttpResponse, invalid
 from .node_status import response_without_node
 from .pacer import wait_for_slice
 from .routes import KEY, ROUTES, HttpRoute
-from .streams import empty_stream, is_resuming_browser
+from .streams import empty_stream, is_event_source
 
 TOO_MANY_LARGE_RESPONSES = RequestError(
     "overloaded",
@@ -108,7 +108,7 @@ class HttpSession:
                 self._reserve_large(TOO_MANY_LARGE_RESPONSES)
         except HttpError as problem:
             response = problem.response()
-            if response.status == HTTPStatus.SERVICE_UNAVAILABLE and is_resuming_browser(headers):
+            if response.status == HTTPStatus.SERVICE_UNAVAILABLE and is_event_source(headers):
                 response = empty_stream(problem.error.message)
         if self._authenticator is not None:
             response = self._authenticator.with_user_headers(response)

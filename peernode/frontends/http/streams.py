@@ -176,9 +176,9 @@ def format_message(
     return b"".join([*lines, b"" if payload is None else b"data: " + encode_json(payload), b"\n"])
 
 
-def is_resuming_browser(headers: Mapping[str, str]) -> bool:
-    """Return whether a request has the headers with which a browser resumes a stream."""
-    return headers.get("accept") == EVENTS and "last-event-id" in headers
+def is_event_source(headers: Mapping[str, str]) -> bool:
+    """Return whether a request has the header with which a browser opens or resumes a stream."""
+    return headers.get("accept") == EVENTS
 
 
 def empty_stream(reason: str) -> HttpResponse:

@@ -75,7 +75,7 @@ def test_probes_answer_in_each_step_of_a_start_and_a_stop(daemons: Daemons) -> N
     assert web.daemon.wait() == 0
 
 
-def test_a_browser_that_resumes_a_stream_during_a_start_is_told_to_retry(daemons: Daemons) -> None:
+def test_a_browser_that_opens_a_stream_during_a_start_is_told_to_retry(daemons: Daemons) -> None:
     """`EventSource` reconnects when a stream ends, but gives up for good after any status other than 200."""
     web = HttpClient(daemons("a")).start()
     last_ids = {}
@@ -86,11 +86,11 @@ def test_a_browser_that_resumes_a_stream_during_a_start_is_told_to_retry(daemons
     web.daemon.launch(*web.options, prefix=patched(holding("node_factory.Node")))
     wait_until((web.daemon.home / "node_factory-Node").exists, what="the daemon to load its database")
     for path, last_id in last_ids.items():
-        resumed = web.get(path, accept="text/event-stream", last_event_id=last_id)
-        assert (resumed.status, resumed.headers["content-type"]) == (200, "text/event-stream")
-        assert resumed.body == b": this node is loading its database: see its log\nretry: 500\n\n"
-        assert web.get(path, accept="text/event-stream").status == 503
-        assert web.get(path, last_event_id=last_id).status == 503
+        for position in ({"last_event_id": last_id}, {}):
+            opened = web.get(path, accept="text/event-stream", **position)
+            assert (opened.status, opened.headers["content-type"]) == (200, "text/event-stream")
+            assert opened.body == b": this node is loading its database: see its log\nretry: 500\n\n"
+            assert web.get(path, **position).status == 503
 
 
 @pytest.mark.parametrize("patch", ["", NO_STARTUP_CHECK], ids=["small", "large"])
