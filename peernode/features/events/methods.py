@@ -260,6 +260,7 @@ def create_reader(api: Api, params: EventSubscribe) -> EventCursor:
         is_responder=params.answers,
         takes_permits=params.answers and params.permits and not glob.prefix.startswith(BRIDGE_TOPICS),
         prefix=glob.prefix,
+        is_selective=params.pattern != b"*",
     )
     if not isinstance(params.replay, bool):
         reader.rewind_to_last(params.replay)

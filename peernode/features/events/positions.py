@@ -1,8 +1,9 @@
 """The positions from which subscribers resume, in the form in which clients keep them.
 
 A position lists the last event that the subscriber has passed in each run (start) of each publisher, by the
-publisher's name. A node that has not yet heard from its peers cannot list their earlier events. It therefore adds the
-time at which the subscription began, so that the next daemon on the same machine can tell those events by their age.
+publisher's name. A node that has not yet heard from all its peers cannot list their earlier events. It therefore adds
+the time at which the subscription began, so that the next daemon on the same machine can tell those events by their
+age.
 """
 
 from __future__ import annotations
@@ -64,12 +65,16 @@ def named_cursors(api: Api, seqs: Mapping[StreamId, int]) -> list[StreamCursor]:
 
 
 def start_time_cursors(api: Api) -> list[StreamCursor]:
-    """Return a cursor whose run is the boot clock's time in ms, if earlier events may still reach this node."""
-    now_s = api.now().mono_s
+    """Return a cursor whose run is the boot clock's time in ms, if earlier events may still reach this node.
+
+    That is so while a member is absent, because it may be the only node that knows of its own events.
+    """
+    now = api.now()
     origin = boot_origin()
     is_joining = api.node.root_store.completeness.awaits_first_sync
-    awaits_replay = is_joining or now_s < api.node.events_replayed_by_s
-    return [(origin, int(now_s * 1000), 0)] if origin and awaits_replay else []
+    misses_member = not all(member.is_present for member in api.node.attendance(now).values())
+    awaits_replay = is_joining or misses_member or now.mono_s < api.node.events_replayed_by_s
+    return [(origin, int(now.mono_s * 1000), 0)] if origin and awaits_replay else []
 
 
 @cache

@@ -209,6 +209,7 @@ class EventCursor:
     """One subscriber's position in the replay buffer. Close it when the subscriber disconnects.
 
     `matches` returns whether an event belongs to the subscription. Every matching topic must start with `prefix`.
+    `is_selective` means that only some topics match, so that a lost event of an unknown topic is no certain loss.
     With `is_responder`, the subscriber gets only request events, and must reply to them. With
     `takes_permits`, it starts none without a permit (permits.py).
 
@@ -234,11 +235,13 @@ class EventCursor:
         is_responder: bool = False,
         takes_permits: bool = False,
         prefix: bytes = b"",
+        is_selective: bool = False,
     ) -> None:
         self._buffer = buffer
         self._matches = matches
         self.is_responder = is_responder
         self.prefix = prefix
+        self._is_selective = is_selective
         self.takes_permits = takes_permits
         self._resumes = received is not None
         self._received: ReceivedRuns = received or (lambda _: {})
@@ -254,7 +257,7 @@ class EventCursor:
         The caller resets this after notifying the subscriber, and also `is_loss_certain`.
         """
         self.is_loss_certain = False
-        """Whether `lost` includes an event that is known to have been published and missed."""
+        """Whether `lost` includes an event that is known to have been published, to match, and to be missed."""
         self.skipped: dict[StreamId, int] = {}
         """For each start of a publisher, the last event that was skipped as lost or as older than this node's start.
 
@@ -373,7 +376,7 @@ class EventCursor:
         if not self._is_history(gap):
             lost = max(0, gap.last - max(gap.first - 1, self._position(gap.stream)))
             self.lost = min(COUNTER_MAX, self.lost + lost)
-            self.is_loss_certain |= lost > 0 and not self._is_presumed(gap)
+            self.is_loss_certain |= lost > 0 and not (self._is_selective or self._is_presumed(gap))
         self._pass(gap.stream, gap.last)
         if self._resumes:
             self._counted[gap.stream] = max(gap.last, self._counted.get(gap.stream, 0))

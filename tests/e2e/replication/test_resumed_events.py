@@ -20,6 +20,12 @@ NEVER_PAUSES = (
     "from peernode.protocol.features.events import published_runs\npublished_runs.STORE_INTERVAL_S = 3600"
 )
 """Code that keeps the stored number of a daemon's events inexact, however slowly the test runs."""
+AWAITS_NO_REPLAY = (
+    "from peernode.protocol.features.events.reorder import ReorderBuffer\nReorderBuffer.replayed_by_s = 0.0"
+)
+"""Code that makes a daemon behave as if the seconds in which its peers replay earlier events were over."""
+NOTHING_READ = "kA=="
+"""The id of an HTTP event that lists no publisher."""
 
 
 @pytest.mark.parametrize("has_linked", [False, True])
@@ -43,6 +49,28 @@ def test_subscribers_from_before_the_first_link_get_no_earlier_events(daemons, h
         web.start()
         subscribers.await_resumption()
         subscribers.assert_received(("missed", False))
+
+
+def test_earlier_events_of_an_absent_publisher_are_no_loss(daemons):
+    """All nodes have restarted, so only the publisher knows of its events. It returns after a further restart."""
+    web, publisher = start_pair(daemons)
+    third = daemons("c").start("--seed", publisher.address)
+    daemons.await_links()
+    publish(publisher, "earlier")
+    for daemon in (publisher, third, web.daemon):
+        daemon.terminate()
+    third.start(listen=third.address)
+    web.daemon.start(*web.options, listen=web.daemon.address, prefix=patched(AWAITS_NO_REPLAY))
+    web.daemon.await_serving()
+    with subscribers_on(web) as subscribers:
+        subscribers.kill_daemon()
+        web.start()
+        subscribers.await_resumption()
+        publisher.start(listen=publisher.address)
+        with web.stream("/v1/events", last_event_id=NOTHING_READ) as everything:
+            assert everything.next() == ("lagged", {"lost": 1})
+        publish(publisher, "later")
+        subscribers.assert_received(("later", False))
 
 
 def test_subscribers_resume_on_a_node_that_has_lost_its_directory(daemons):
@@ -107,9 +135,12 @@ def test_other_topics_are_no_loss_after_the_crash_of_a_leaf(daemons):
 
 
 def test_a_crash_soon_after_an_event_is_only_a_possible_loss(daemons):
-    """A single node cannot know whether more events followed. Those that it has counted are a certain loss."""
+    """A single node cannot know whether more events followed. Those that it has counted are a certain loss.
+
+    Their topics are unknown, so that loss is certain only for a subscriber of all topics.
+    """
     web = HttpClient(daemons("a")).start(prefix=patched(NEVER_PAUSES))
-    with web.stream(f"/v1/events?pattern={TOPIC}") as absent:
+    with web.stream("/v1/events") as absent:
         position = absent.last_id
     with subscribers_on(web) as subscribers:
         publish(web.daemon, "handled")
@@ -118,8 +149,10 @@ def test_a_crash_soon_after_an_event_is_only_a_possible_loss(daemons):
         subscribers.kill_daemon()
         web.start()
         subscribers.await_resumption()
-        with web.stream(f"/v1/events?pattern={TOPIC}", last_event_id=position) as absent:
+        with web.stream("/v1/events", last_event_id=position) as absent:
             assert absent.next() == ("lagged", {"lost": 2})
+        with web.stream("/v1/events?pattern=other", last_event_id=position) as absent:
+            assert absent.next() == ("lagged", {"lost": 2, "uncertain": True})
         publish(web.daemon, "later")
         subscribers.assert_received(("handled", False), ("later", True))
         command = subscribers.processes["command"]
