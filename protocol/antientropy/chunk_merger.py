@@ -230,7 +230,8 @@ class ChunkMerger:
         self._peers.resume_points.discard(turn, session.node)
         record.last_sync_ms = turn.now.wall_ms
         record.compared_session = session.id
-        if not (self._peers.is_witness(session.link) or session.source.awaits_first_sync):
+        is_linked = session.link in self._peers.links  # applying a manifest can outlast its link
+        if is_linked and not (self._peers.is_witness(session.link) or session.source.awaits_first_sync):
             self._peers.by_link[session.link].has_compared = True
         if self._peers.counts_as_full_sync(session):
             self._first_sync.complete(turn, has_deferred=session.has_deferred or session.has_skipped)

@@ -25,7 +25,9 @@ from .scenarios import (
     acquisition_stalls,
     clocks_jump_ahead,
     damaged_voter_meets_stale_one,
+    delete_and_purge,
     floor_rises_during_a_sync,
+    formed,
     forwarded_write_is_repeated,
     outcome_is_in_doubt,
     prepare_is_delayed,
@@ -35,6 +37,7 @@ from .scenarios import (
     voters_are_replaced_by_force,
     witness_has_missed_a_delete,
     witness_has_the_only_other_copy,
+    write,
 )
 from .simulation import LAYOUTS, FloorSwarm
 from .unnoticed_losses import LOSS_SCENARIOS, let_floors_win
@@ -258,3 +261,23 @@ def trusts_the_wall_clock(patch):
 def test_mutant_is_caught(mutant):
     """Each mutant fails the check that is meant to catch it."""
     mutant.assert_caught()
+
+
+def test_a_manifest_that_outlasts_its_link_is_no_evidence_about_linked_peers(monkeypatch):
+    """A node without links cannot tell whether a member has the rest of an unfinished sync."""
+    swarm = formed("v v v")
+    one, two, stale = swarm.hosts.values()
+    write(swarm, one, b"k", b"old")
+    swarm.crash(stale)
+    delete_and_purge(swarm, b"k", one, two)
+    with monkeypatch.context() as patch:
+        patch.setattr(Reconciler, "_find_unlisted", noop)
+        swarm.boot(stale)
+        receiver = stale.node.components.sync_receiver
+        swarm.until(lambda: receiver.reconciler._active, 10.0, "no manifest arrives")
+        swarm.crash(one)
+        swarm.crash(two)
+        swarm.until(lambda: not receiver.peers.links, 30.0, "the links stay")
+    swarm.until(lambda: (swarm.data, b"k") not in stale.disk.entries, 5.0, "the manifest is not applied")
+    swarm.advance(1.0)
+    assert not receiver.have_peers_nothing_of({})
