@@ -99,3 +99,12 @@ Status reports carry problems only as text, so the prefix must not change.
 def is_member_trouble(problem: str) -> bool:
     """Return whether a problem in a leaf's status report concerns the member it connects to, and not the leaf."""
     return problem.startswith(MEMBER_TROUBLE)
+
+
+MEMBER_CLOCK_ADVICE = "check the member's clock first"
+"""Ends the problem of a leaf whose synchronized clock differs from its member's time. It must not change either."""
+
+
+def blames_member_clock(problem: str) -> bool:
+    """Return whether a problem in a leaf's status report says that a time service contradicts the cluster's time."""
+    return problem.endswith(MEMBER_CLOCK_ADVICE)

@@ -20,6 +20,7 @@ from ...api.lost_voters import find_voter_losses
 from ...features.access import health as access
 from ...features.blobs import health as blobs
 from ...features.events import health as events
+from ...features.leaves.listing import SITES
 from ...features.leaves.told_addresses import check_moves
 from ...features.sharding import health as sharding
 from ...features.sharding.local_shards import divergent_peers, local_replicas
@@ -28,6 +29,7 @@ from ...responses import NodeFinding
 from ...runtime.foreign_cluster import SAME_SECRET_REMEDY
 from ...store.wal import pinning_readers
 from ...system.disk_usage import UNLIMITED_BYTES, disk_usage
+from ...text.legacy import MEMBER_CLOCK_ADVICE
 from ..bridge_heartbeat import bridge_problems
 from ..claims.bridges import lost_commit_problems, stopped_bridge_problems
 from ..claims.methods import CLAIMS
@@ -77,6 +79,7 @@ NO_RELAY_REMEDY = (
 )
 COMPARE_CLOCKS = "compare the output of `date` on each machine"
 NO_MAJORITY = f"and no majority agrees on the time: {COMPARE_CLOCKS}"
+DISPUTED_BY_LEAVES = "the cluster's time differs from the synchronized clocks of most connected leaves"
 CLOCK_REMEDY = "enable time synchronization on the machine whose clock is wrong: timedatectl set-ntp true"
 TTL_REMEDY = (
     "enable time synchronization (timedatectl set-ntp true) or connect the other members, and the node corrects "
@@ -107,6 +110,8 @@ def check_claims(api: Api) -> Iterator[NodeFinding]:
 def check_clock(api: Api) -> Iterator[NodeFinding]:
     if (skew := api.node.skew).is_suspect:
         yield problem("clock", api.node.config.name, skew_text(api, skew), CLOCK_REMEDY, is_public=True)
+    elif SITES.get(api).dispute_time:
+        yield problem("clock", api.node.config.name, DISPUTED_BY_LEAVES, CLOCK_REMEDY, is_public=True)
 
 
 def check_ttls(api: Api) -> Iterator[NodeFinding]:
@@ -352,7 +357,7 @@ def skew_text(api: Api, skew: ClockSkew) -> str:
         return f"other members' clocks differ from this machine's ({offsets}), {NO_MAJORITY}"
     difference = f"{skew.correction_ms / 1000:+.1f} s"
     if skew.is_disputed and api.node.config.is_leaf:
-        advice = "check the member's clock first" if api.now().is_synchronized else COMPARE_CLOCKS
+        advice = MEMBER_CLOCK_ADVICE if api.now().is_synchronized else COMPARE_CLOCKS
         return f"the time of this leaf's member differs from this machine's clock by {difference}: {advice}"
     if skew.is_disputed and skew.offsets_ms:
         return f"the cluster's time differs from this machine's clock by {difference}, {NO_MAJORITY}"

@@ -19,6 +19,7 @@ from ...api.display_names import name_of
 from ...api.rpc_types import Params, Responder
 from ...bridge_reports import OUT_OF_SYNC_FIELDS, Report
 from ...text.leaves import NEVER_CONNECTED, Leaf, LeafBridge, LeafPage
+from ...text.legacy import blames_member_clock
 from .expected_services import note_missing_services
 from .problem_clock import ProblemClock, Trouble
 from .site_problems import Site, assign_copies, expected_copies, mark_replaced, site_troubles
@@ -67,6 +68,11 @@ class Sites:
         self.unsent_rows: dict[str, Leaf] = {}
         """The rows of the last listing by their cursor, kept while the listing has further pages."""
         self.listed_s = 0.0
+        self.dispute_time = False
+        """Whether most connected leaves have synchronized clocks that differ from cluster time, as last listed.
+
+        That is a problem of this member, which `health` reports, and not one of each site.
+        """
 
 
 SITES = FeatureState(Sites)
@@ -117,8 +123,15 @@ def leaf_views(api: Api, leaves: Iterable[KnownLeaf]) -> list[Leaf]:
     note_missing_services(api, sites, reports)
     missing = assign_copies(api, sites, expected_copies(api, reports))
     views = [*(site.view for site in sites), *map(_blank_view, missing)]
+    connected = [site.view for site in sites if site.leaf.is_connected]
+    disputing = sum(any(map(blames_member_clock, view["problems"])) for view in connected)
+    state.dispute_time = 2 * disputing > len(connected)
     troubles = {
-        _position(site.view): list(site_troubles(api, site, state.subdirectories.differing))
+        _position(site.view): [
+            trouble
+            for trouble in site_troubles(api, site, state.subdirectories.differing)
+            if not (state.dispute_time and blames_member_clock(trouble.text))
+        ]
         for site in sites
         if not site.view["replaced"]
     }

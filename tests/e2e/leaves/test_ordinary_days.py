@@ -7,6 +7,7 @@ from pathlib import Path
 
 import pytest
 
+from ...waiting import wait_until
 from ..harness.daemons import Daemons
 from ..harness.leaves import invite_leaf, start_leaf
 from ..harness.ordering import await_in_sync
@@ -135,3 +136,25 @@ def test_a_shop_is_blamed_only_for_its_own_clock(
         reasons = [reason for reason in node.health()["reasons"] if "clock" in reason]
     assert [expected in reason for reason in reasons] == [True] * bool(expected)
     assert "(others: )" not in daemons.command("status", "--node", "shop").stdout
+
+
+@pytest.mark.parametrize("server_s", [60, -60])
+def test_a_wrong_clock_of_the_only_server_is_its_own_problem(
+    daemons: Daemons, tmp_path: Path, server_s: int
+) -> None:
+    """No member can show the error, but the shop's time service does. The alarm ends when the clock is set."""
+    server_clock, shop_clock = Clock(tmp_path, "server", server_s), Clock(tmp_path, "shop", 0)
+    shop_clock.synchronize()
+    server = daemons("server").start(prefix=server_clock.short_hold_prefix)
+    ticket = invite_leaf(server, "shop", "read sales")
+    await_in_sync(start_leaf(daemons("shop"), "--ticket", ticket, prefix=shop_clock.prefix))
+    with server.connect() as node:
+
+        def problems() -> tuple[list[str], list[str]]:
+            (site,) = node.call("leaf.list")["items"]
+            return site["site_problems"], node.health()["reasons"]
+
+        wait_until(lambda: any("synchronized clocks" in text for text in problems()[1]), what="the alarm")
+        wait_until(lambda: not problems()[0], what="a shop without problems")
+        server_clock.synchronize()
+        wait_until(lambda: problems() == ([], []), what="the end of the alarm")
