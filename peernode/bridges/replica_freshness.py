@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import time
 from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from typing import Any, TypeVar
 
 from ..client import Client, NotAllowed, PeernodeError
@@ -21,7 +22,7 @@ T = TypeVar("T")
 
 def staleness_reasons(node: Client) -> list[str]:
     """Return the reasons why the daemon may lack other members' writes, after waiting briefly for it."""
-    return _await_none(lambda: list(filter(None, map(_staleness_reason, _sync_status(node)["peers"]))))
+    return _await_none(lambda: list(filter(None, map(_staleness_reason, sync_status_of(node)["peers"]))))
 
 
 def becomes_current(node: Client) -> bool:
@@ -34,11 +35,18 @@ def becomes_current(node: Client) -> bool:
     )
 
 
-def _sync_status(node: Client) -> SyncStatus:
-    """Call `sync.status` with a longer timeout, because a leaf responds late if its member does not answer."""
+def sync_status_of(node: Client) -> SyncStatus:
+    """Call `sync.status`, with a timeout that outlasts a leaf's wait for its member."""
+    with awaiting_member(node):
+        return node.sync_status()
+
+
+@contextmanager
+def awaiting_member(node: Client) -> Iterator[None]:
+    """Lengthen the timeout in the block, because a leaf responds late if its member does not answer."""
     timeout_s, node.timeout_s = node.timeout_s, node.timeout_s + SILENT_MEMBER_S
     try:
-        return node.sync_status()
+        yield
     finally:
         node.timeout_s = timeout_s
 
@@ -63,14 +71,14 @@ def _staleness_reason(peer: SyncPeer) -> str:
 def has_all_writes(node: Client) -> bool:
     """Whether the daemon has compared with every member, and lacks nothing. `sync skip` does not make that true."""
     try:
-        return not any(map(_staleness_reason, node.sync_status()["peers"]))
+        return not any(map(_staleness_reason, sync_status_of(node)["peers"]))
     except NotAllowed:
         return False
 
 
 def is_catching_up(node: Client) -> bool:
     """Whether a reachable member has writes that this daemon lacks."""
-    return any(peer["behind"] for peer in node.sync_status()["peers"] if peer["state"] == "alive")
+    return any(peer["behind"] for peer in sync_status_of(node)["peers"] if peer["state"] == "alive")
 
 
 def is_half_synced(node: Client, keyspace: str) -> bool:
@@ -112,7 +120,7 @@ def leaf_doubts(node: Client) -> list[str]:
     A leaf sees no status reports of other nodes' `files` and `sql` commands, so the agreement of its own reports
     proves nothing about the cluster.
     """
-    return _sync_status(node).get("reasons", []) if uplink_of(node) else []
+    return sync_status_of(node).get("reasons", []) if uplink_of(node) else []
 
 
 def uplink_of(node: Client) -> LeafStatus | None:

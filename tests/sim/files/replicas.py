@@ -41,6 +41,7 @@ class Replica:
         """The writes that this replica has purged, or whose removal it has received."""
         self._beyond_heads = set()
         """The numbers of the writes that a broken sync has brought. Earlier ones of their origins may be missing."""
+        self.timeout_s = 5.0
         self.is_half_synced = False
         self.is_cut_off = False
         """Whether the last sync broke."""

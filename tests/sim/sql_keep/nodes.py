@@ -35,6 +35,7 @@ class Node:
         self.name, self._cluster, self.clock = name, cluster, clock
         self.rows, self.chunks_held, self.run = {}, {}, 0
         self._is_online, self.writes, self.questions = True, 0, 0
+        self.timeout_s = 5.0
         self.fault = lambda has_written: None
         self._upload = []
 

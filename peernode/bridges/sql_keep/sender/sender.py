@@ -36,7 +36,7 @@ from ....text.progress import size_text
 from ...history_space import GAP_MS_MIN
 from ...main_loop import Bridge
 from ...refused_writes import RefusedWrites
-from ...replica_freshness import is_behind
+from ...replica_freshness import is_behind, sync_status_of
 from ..passive.reader import PassiveFile
 from ..passive.spool import Spool
 from ..shared.base_image import BaseImage, unshared_bytes
@@ -265,7 +265,7 @@ class Sender:
         if latest and log and log.id.startswith(self._id_prefix) and self._suits_log(latest):
             self._append(log, self._spool.hold(self._file.changed))
             return ""
-        if latest is not None and self._confirmed_fence != latest.fence:
+        if latest is not None and not self._may_follow(latest, editions):
             return "another member to store the last base image"
         if is_behind(self._bridge.node, allows_lag=True):
             return "this node to catch up with the cluster"
@@ -281,6 +281,15 @@ class Sender:
             self._store_image(editions)
             release_free_memory()
         return ""
+
+    def _may_follow(self, latest: Edition, editions: list[Edition]) -> bool:
+        """Return whether a new full copy and log may be stored after `latest`, which another node must hold first.
+
+        A leaf whose member answers late may delete nothing, but has nothing to delete if `latest` is the only one.
+        """
+        return self._confirmed_fence == latest.fence or (
+            self._succession.is_unanswered and editions == [latest] and self._store.is_held_elsewhere(latest)
+        )
 
     def _take_private_ids(self) -> None:
         self._id_prefix, self._may_adopt_ids = self._random.randbytes(5).hex().encode(), True
@@ -298,7 +307,8 @@ class Sender:
                 latest
             ]
 
-        is_due = self._may_adopt_ids and self._confirmed_fence == latest.fence
+        is_confirmed = self._confirmed_fence == latest.fence
+        is_due = self._may_adopt_ids and is_confirmed and not self._succession.is_unanswered
         if is_due and is_alone() and (prefix := self._lasting_prefix(latest)) and is_alone():
             self._id_prefix, self._may_adopt_ids = prefix, False
 
@@ -321,7 +331,7 @@ class Sender:
         holders = set(self._store.holders(latest))
         if not bridge.is_on_leaf:
             holders &= {
-                peer["name"] for peer in bridge.node.sync_status()["peers"] if peer.get("compared", True)
+                peer["name"] for peer in sync_status_of(bridge.node)["peers"] if peer.get("compared", True)
             }
         if not (holders and self._succession.has_current_view()):
             return None
@@ -330,7 +340,7 @@ class Sender:
 
     def _reaches_all_members(self, may_be_away: Container[str] = ()) -> bool:
         try:
-            peers = self._bridge.node.sync_status()["peers"]
+            peers = sync_status_of(self._bridge.node)["peers"]
         except NotAllowed:
             return True
         return all(

@@ -12,6 +12,8 @@ identical files. docs/guide/sqlite-copies.md has the rules for users:
 
 from __future__ import annotations
 
+import math
+import time
 from pathlib import Path
 from shlex import quote
 
@@ -19,7 +21,7 @@ from ....client import NotAllowed, PeernodeError
 from ....responses import CaughtUp
 from ...history_space import NO_SPACE
 from ...main_loop import Bridge
-from ...replica_freshness import is_behind
+from ...replica_freshness import awaiting_member, is_behind, sync_status_of
 from ..passive.file_mark import FileMark
 from ..passive.reader import PassiveFile
 from ..passive.spool import Spool
@@ -30,6 +32,9 @@ from ..shared.sent_store import Edition, SentStore
 from .file_comparison import describe_lost_rows, has_all_rows
 from .previous_version import PreviousVersion
 from .stored_versions import StoredVersions, unless_full
+
+UNANSWERED_REST_S = 15.0
+"""How long a sender on a leaf asks its member nothing after a missing answer, whose wait has held up all sending."""
 
 
 class SendingRefused(PeernodeError):
@@ -66,6 +71,7 @@ class Succession:
         file.mark = self.state.mark
         self._rival = self._unsaved = ""
         self._was_current = False
+        self._unanswered_s = -math.inf
         self._saved: dict[int, Path] = {}
         """Where this process has saved the last version of each replaced sender's log, by fencing token."""
 
@@ -73,6 +79,11 @@ class Succession:
     def problems(self) -> list[str]:
         """Conditions that need the operator, but do not stop the sending."""
         return [problem for problem in (self._rival, self._unsaved) if problem]
+
+    @property
+    def is_unanswered(self) -> bool:
+        """Whether this leaf's member has recently failed to answer in time, as behind the queue of a download."""
+        return time.monotonic() < self._unanswered_s + UNANSWERED_REST_S
 
     def save_state(self) -> None:
         self._files.save(self.state)
@@ -133,15 +144,18 @@ class Succession:
     def has_current_view(self) -> bool:
         """Return whether this node is up to date: it has synced with a reachable member, and lacks no known write."""
         node = self._bridge.node
-        if self._store.is_cut_off() or is_behind(node, allows_lag=True):
+        if self.is_unanswered or self._store.is_cut_off() or is_behind(node, allows_lag=True):
             return False
         try:
-            peers = [peer for peer in node.sync_status()["peers"] if peer["state"] == "alive"]
+            peers = [peer for peer in sync_status_of(node)["peers"] if peer["state"] == "alive"]
             if self._bridge.is_on_leaf and not all(peer.get("compared", True) for peer in peers):
                 # That is also so while another member is down, which must not stop the sender.
-                answer = node.call("sync.wait", keyspaces=[], timeout_ms=0)
-                is_lagging = any(missing["state"] == "behind" for missing in answer["missing"])
-                return not is_lagging and _is_answered(answer)
+                with awaiting_member(node):
+                    answer = node.call("sync.wait", keyspaces=[], timeout_ms=0)
+                if not _is_answered(answer):
+                    self._unanswered_s = time.monotonic()
+                    return False
+                return not any(missing["state"] == "behind" for missing in answer["missing"])
         except NotAllowed:
             return True
         is_compared = not peers or any(peer.get("compared", True) for peer in peers)
@@ -283,6 +297,8 @@ class Succession:
         if self.state.sent and edition.fence >> TERM_SHIFT > self.state.term:  # another file has taken over
             return False
         if not (self.has_current_view() and self._store.has_image(edition)):
+            if self.is_unanswered:  # a refusal would end the command
+                raise PeernodeError("this leaf's member does not answer in time", retryable=True)
             return False
         is_continued = file.checksums.total == head.total
         if not (self.state.sent or file.checksums.total in edition.totals) and (
