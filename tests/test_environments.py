@@ -1,6 +1,7 @@
 """peernode works on other builds of Python, and with the oldest dependencies. The builds come from conda-forge."""
 
 import os
+import re
 import shutil
 import subprocess
 import sys
@@ -11,6 +12,8 @@ from .e2e.harness.old_releases import ROOT
 
 pytestmark = [pytest.mark.slow, pytest.mark.long, pytest.mark.timeout(900)]
 HAS_MICROMAMBA = shutil.which("micromamba") is not None
+SUPPORTED = re.findall(r"Python :: (3\.\d+)", (ROOT / "pyproject.toml").read_text())
+"""The versions of Python that the package's classifiers name."""
 
 
 def run(*command, **variables):
@@ -19,7 +22,7 @@ def run(*command, **variables):
 
 
 @pytest.mark.skipif(not HAS_MICROMAMBA, reason="micromamba is not installed")
-@pytest.mark.parametrize("version", ["3.11", "3.12", "3.13", pytest.param("3", id="newest")])
+@pytest.mark.parametrize("version", [*SUPPORTED, pytest.param("3", id="newest")])
 def test_the_demo_runs_in_a_fresh_clone(tmp_path, version):
     """`bin/peernode demo` installs the pinned dependencies of the last commit, and succeeds."""
     run(

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import subprocess
 import sys
 from pathlib import Path
@@ -9,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from ..harness.daemons import environment
-from ..harness.old_releases import ROOT, NoHistory, extract_commit
+from ..harness.old_releases import ROOT, NoHistory, extract_commit, git
 
 
 def run(*command: str | Path, home: Path = ROOT) -> str:
@@ -19,6 +20,25 @@ def run(*command: str | Path, home: Path = ROOT) -> str:
     )
     assert result.returncode == 0, result.stderr
     return result.stdout
+
+
+def run_installer(command: str, home: Path) -> Path:
+    """Run a command of uv or pipx as a user with this home. Return the directory with `peernode`.
+
+    This needs a package index, from which it first gets the installer.
+    """
+    if not (tools := home / "installer").exists():
+        pip = [sys.executable, "-m", "pip", "install", "--quiet", "--no-compile", "--target", tools]
+        subprocess.run([*pip, command.split()[0]], check=True)
+    inherited = {name: value for name, value in os.environ.items() if not name.startswith("XDG_")}
+    variables = {
+        "HOME": str(home),
+        "PATH": f"{tools}/bin:{os.environ['PATH']}",
+        "PYTHONPATH": str(tools),
+        "UV_PYTHON": sys.executable,
+    }
+    subprocess.run(command, shell=True, cwd=home, env=inherited | variables, check=True)
+    return home / ".local/bin"
 
 
 @pytest.fixture(scope="module")
@@ -45,3 +65,14 @@ def repository(tmp_path_factory: pytest.TempPathFactory) -> str:
     for command in (("init",), ("add", "--all"), (*identity, "commit", "--message", "all")):
         run("git", *command, home=directory)
     return f"git+{directory.as_uri()}"
+
+
+@pytest.fixture(scope="module")
+def zip_archive(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    """A zip archive of HEAD, as the sites that host repositories offer it."""
+    archive = tmp_path_factory.mktemp("zip") / "peernode-main.zip"
+    try:
+        archive.write_bytes(git("archive", "--format=zip", "--prefix=peernode-main/", "HEAD"))
+    except NoHistory as error:
+        pytest.skip(str(error))
+    return archive

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import json
 import re
+import shutil
 import sys
 import sysconfig
 from collections.abc import Iterator
@@ -16,9 +17,9 @@ from pathlib import Path
 import pytest
 
 from ..harness.old_releases import ROOT
-from .distributions import archives, repository, run
+from .distributions import archives, repository, run, zip_archive
 
-__all__ = ["archives", "repository"]
+__all__ = ["archives", "repository", "zip_archive"]
 
 PROTOCOL = {
     "protocol/__init__.py": "OWNER = 'another project'\n",
@@ -50,11 +51,11 @@ class VirtualEnv:
         return run(self.directory / "bin" / program, *arguments, home=self.directory)
 
 
-@pytest.fixture(params=["wheel", "sdist", "git"])
+@pytest.fixture(params=["wheel", "sdist", "zip", "git"])
 def source(request: pytest.FixtureRequest) -> str | Path:
-    """The argument for `pip install`: a wheel, a source archive or a git URL."""
-    if request.param == "git":
-        return str(request.getfixturevalue("repository"))
+    """The argument for `pip install`: a wheel, a source archive, a zip archive of the repository or a git URL."""
+    if request.param in ("zip", "git"):
+        return str(request.getfixturevalue({"zip": "zip_archive", "git": "repository"}[request.param]))
     directory: Path = request.getfixturevalue("archives")
     (archive,) = directory.glob({"wheel": "*.whl", "sdist": "*.tar.gz"}[request.param])
     return archive
@@ -70,7 +71,7 @@ def installed(tmp_path: Path, source: str | Path) -> Iterator[VirtualEnv]:
         user("peernode", "cluster", "down", "--purge")
 
 
-@pytest.mark.long(except_for=["wheel"])
+@pytest.mark.long(except_for=["wheel", "zip"])
 def test_an_installation_works_beside_another_protocol(installed: VirtualEnv) -> None:
     """An installation adds only the package `peernode`, leaves `protocol` intact, and can run a cluster."""
     assert installed.pip("check") == ""
@@ -102,3 +103,21 @@ def test_the_guide_to_testing_works_from_a_wheel(installed: VirtualEnv) -> None:
     for name, code in re.findall(r"^```python\n# (\S+)\n(.*?)^```", guide, re.MULTILINE | re.DOTALL):
         (installed.directory / name).write_text(code)
     assert "3 passed" in installed("python", "-m", "pytest", "test_visits.py", "test_faults.py")
+
+
+@pytest.mark.long
+@pytest.mark.timeout(300)
+def test_an_installation_runs_the_demo_and_the_web_recipe(installed: VirtualEnv) -> None:
+    """Outside of the checkout, the demo succeeds, and so do the tests of a copy of the web recipe."""
+    installed("peernode", "demo")
+    shutil.copytree(ROOT / "docs/recipes/webapp", installed.directory / "webapp", symlinks=True)
+    assert "5 passed" in installed("python", "-m", "pytest", "webapp")
+
+
+def test_an_editable_installation_uses_the_core_of_the_checkout(tmp_path: Path) -> None:
+    """`pip install -e` copies nothing, so a change to `protocol/` takes effect at once."""
+    user = VirtualEnv(tmp_path)
+    user.pip("install", "--no-build-isolation", "--editable", ROOT)
+    where = "import os, peernode.protocol.node as core; print(os.path.realpath(core.__file__))"
+    assert user("python", "-c", where) == f"{ROOT.resolve()}/protocol/node.py\n"
+    assert not (user.packages / "peernode").exists()
