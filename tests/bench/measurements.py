@@ -84,12 +84,13 @@ class Bench:
 
 
 def interleaved(systems: Sequence[T], rounds: int, rows: Collection[Row] = ()) -> Iterator[T]:
-    """Yield every system once per round, reversing the order in every second round.
+    """Yield every system once per round, reversing the order of all but the first in every second round.
 
-    A round that adds an outlier to one of `rows` is repeated (see `sound_rounds`).
+    No system thus follows itself, which would leave it busy with its previous request, and each of three follows the
+    other two equally often. A round that adds an outlier to one of `rows` is repeated (see `sound_rounds`).
     """
     for number in sound_rounds(rounds, rows):
-        yield from systems if number % 2 == 0 else reversed(systems)
+        yield from systems if number % 2 == 0 else (systems[0], *reversed(systems[1:]))
 
 
 # Rates

@@ -47,6 +47,7 @@ BENCHMARKS = (
     "tests.bench.bridges files 10",
     "tests.bench.large_files --rounds 1",
     "tests.bench.leaves",
+    "tests.bench.damage_check",
 )
 
 
