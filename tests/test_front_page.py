@@ -11,6 +11,8 @@ import pytest
 import peernode
 from peernode.cli.root import HELP_SECTIONS, root
 
+from .release import VERSIONS
+
 ROOT = Path(__file__).parents[1]
 README = (ROOT / "README.md").read_text()
 DESCRIPTIONS = {
@@ -42,8 +44,8 @@ def test_help_lists_the_daemon_first() -> None:
 
 
 def test_readme_is_short() -> None:
-    """The README has fewer than 8,000 bytes."""
-    assert len(README.encode()) < 8000
+    """The README has fewer than 9,000 bytes."""
+    assert len(README.encode()) < 9000
 
 
 def test_each_release_in_the_changelog_is_short() -> None:
@@ -51,6 +53,12 @@ def test_each_release_in_the_changelog_is_short() -> None:
     _, *releases = re.split(r"^(?=## )", (ROOT / "CHANGELOG.md").read_text(), flags=re.MULTILINE)
     assert len(releases) >= 6
     assert {words[1]: len(words) for words in map(str.split, releases) if len(words) > 600} == {}
+
+
+def test_the_changelog_gives_the_commit_of_each_release() -> None:
+    """The heading of every release in the release guard has one of its commits."""
+    headings = re.findall(r"^## (\S+) \(.*`(\w{7})\w*`\)$", (ROOT / "CHANGELOG.md").read_text(), re.MULTILINE)
+    assert {version: commit for commit, version in VERSIONS.items()}.items() <= set(headings)
 
 
 def test_index_lists_every_page() -> None:

@@ -60,7 +60,7 @@ GUIDE_PAGES = [
     f"docs/{it}" for it in re.findall(r"^\| \[.*?\]\((guide/.*?)\)", (ROOT / INDEX).read_text(), re.M)
 ]
 SECTIONS: dict[str, tuple[str | None, ...]] = {
-    README: (QUICK_START, SEVERAL_MACHINES),
+    README: (QUICK_START, "From Python", SEVERAL_MACHINES),
     **dict.fromkeys((GETTING_STARTED, MONITORING, NETWORKS, BACKUP, *GUIDE_PAGES, *TASKS), (None,)),
     INDEX: ("Run the examples",),
     DEPLOYMENT: ("Add a machine", "Configuration file", "Run as a systemd service"),
@@ -120,6 +120,13 @@ def test_quick_start(tmp_path: Path) -> None:
         run_step(
             Step(table["Two-phase commit"][-1], ["error: nothing was written: 'a' ...", "..."]), shell, {}
         )
+
+
+def test_from_python(tmp_path: Path) -> None:
+    """The README's client and its test pass."""
+    with shell_in(tmp_path) as shell:
+        shell.run("export NO_COLOR=1")
+        run_section(README, "From Python", shell, {})
 
 
 def test_getting_started(tmp_path: Path) -> None:

@@ -10,13 +10,12 @@ import os
 import re
 import signal
 import subprocess
-import sys
 from contextlib import ExitStack, closing, suppress
 from pathlib import Path
 
 import pytest
 
-from ..deployment.distributions import archives, repository  # noqa: F401 - fixtures
+from ..deployment.distributions import archives, repository, run_installer  # noqa: F401 - fixtures
 from ..harness.nat import internet_in
 from ..redis.servers import require_program
 from .examples import PLACEHOLDER, README, SEVERAL_MACHINES, Shell, Step, blocks_of, run_step
@@ -73,19 +72,7 @@ def install(installer: str, source: object, home: Path) -> Path:
     """Run the README's command for `installer` as a user with this home. Return the directory with `peernode`."""
     (line,) = blocks_of(README, SEVERAL_MACHINES)[0].lines
     (command,) = (it for it in line.removeprefix("$ ").split("# or: ") if it.startswith(installer))
-    pip = [sys.executable, "-m", "pip", "install", "--quiet", "--no-compile", "--target", home / "installer"]
-    subprocess.run([*pip, installer], check=True)
-    inherited = {name: value for name, value in os.environ.items() if not name.startswith("XDG_")}
-    variables = {
-        "HOME": str(home),
-        "PATH": f"{home}/installer/bin:{os.environ['PATH']}",
-        "PYTHONPATH": f"{home}/installer",
-        "UV_PYTHON": sys.executable,
-    }
-    subprocess.run(
-        command.replace("<source>", str(source)), shell=True, cwd=home, env=inherited | variables, check=True
-    )
-    return home / ".local/bin"
+    return run_installer(command.replace("<source>", str(source)), home)
 
 
 @pytest.mark.long(except_for=["uv"])
