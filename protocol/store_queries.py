@@ -239,7 +239,13 @@ class StoreQueries:
         return not replica.versions.has_lost_writes(replica.stand_ins.resolve(cursor.required_heads))
 
     def resume_point(self, cursor: WatchCursor) -> WatchCursor:
-        """Return the form of a local watcher's cursor that a client is given."""
+        """Return the form of a local watcher's cursor that a client is given.
+
+        While this node rewrites its retracted entries, it shows values that other nodes have discarded. The cursor is
+        then dated back to the retraction, so that such a node makes the watcher start over.
+        """
+        if (rewriting := self._store.replica.retractions.rewriting) is not None:
+            cursor = replace(cursor, swept_ms=min(cursor.swept_ms, timestamp_ms(rewriting[1])))
         return cursor.for_token(self._store.key_reader)
 
     def watcher(
