@@ -129,7 +129,7 @@ class Event(NamedTuple):
     """An event published on the node `origin`. `seq` numbers the events of one `run` (start) of that node.
 
     `lost` is the number of events missed just before this one, because the subscriber read too slowly or no node
-    still had them. After a crash, it can be a mere possibility: see the subscription's `is_loss_uncertain`.
+    still had them. It can be a mere possibility: see the subscription's `is_loss_uncertain`.
     """
 
     topic: str

@@ -74,7 +74,8 @@ def subscribe(
         context.output.notice("listening; press Ctrl-C to stop")
         for event in islice(context.stream(events.hear), count):
             if event.lost and events.is_loss_uncertain:
-                context.output.notice("events may have been lost before this event arrived")
+                events_lost = "events" if event.lost == 1 else f"{event.lost} events"
+                context.output.notice(f"{events_lost} may have been lost before this event arrived")
             elif event.lost:
                 context.output.notice(f"{event.lost} events were lost before this event arrived")
             if command:

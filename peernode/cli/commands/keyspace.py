@@ -83,8 +83,8 @@ def create(
 
     With lww, fww and manual, every node accepts writes, even during a network partition.
 
-    Every member stores all keys, unless --shards, --replicas or --on is given. These options require the lww
-    policy, and cannot be changed later.
+    Every member except a witness stores all keys, unless --shards, --replicas or --on is given. These options require
+    the lww policy, and cannot be changed later.
 
     \b
     peernode keyspace create claims --policy fww
