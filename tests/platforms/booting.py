@@ -126,12 +126,26 @@ class Machine:
 def connect(addresses):
     """Join two running machines with a cable, and give each its address. A reboot of either removes the cable."""
     first, second = addresses
-
-    def ip(machine, command):
-        return run("nsenter", f"--target={machine.init}", "--net", "ip", *command.split())
-
     wait_until(lambda: "eth0" not in ip(first, "link") + ip(second, "link"), what="the old cable to vanish")
     ip(first, f"link add eth0 type veth peer name eth0 netns {second.init}")
+    configure(addresses)
+
+
+def connect_to_switch(addresses):
+    """Join several running machines, and give each its address. The switch is a bridge in the first one."""
+    first, *others = addresses
+    ip(first, "link add eth0 type bridge")
+    for number, machine in enumerate(others):
+        ip(first, f"link add port{number} type veth peer name eth0 netns {machine.init}")
+        ip(first, f"link set port{number} master eth0 up")
+    configure(addresses)
+
+
+def configure(addresses):
     for machine, address in addresses.items():
         ip(machine, f"address add {address}/24 dev eth0")
         ip(machine, "link set eth0 up")
+
+
+def ip(machine, command):
+    return run("nsenter", f"--target={machine.init}", "--net", "ip", *command.split())

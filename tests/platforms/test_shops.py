@@ -5,7 +5,6 @@ The machines have no internet access. The shop's disk is an ext4 that loses unsy
 
 import shutil
 import tempfile
-import zipfile
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, contextmanager
 from pathlib import Path
@@ -14,22 +13,14 @@ import pytest
 
 from peernode.version import VERSION
 
-from ..e2e.harness.old_releases import NoHistory, extract_commit, skip
 from ..e2e.nat.shops.chain import PAGE, SCHEMA, Recipe
-from ..release import PROTOCOL_8
-from ..waiting import DEADLINE_S, wait_until
-from .booting import Machine, connect
+from ..release import NEWEST, PROTOCOL_8, VERSIONS
+from .booting import Machine
 from .downloads import build_wheel, run
-from .namespaces import debian_root, dependency_wheels, unpacked
+from .shop_chains import AS_TILL, INSTALL, MAIL, SERVER_ADDRESS, TRIAL, Chain, layers, source_of, tools
 
-SERVER_ADDRESS, SHOP_ADDRESS = "192.0.2.1", "192.0.2.2"
-INSTALL = """/opt/peernode/bin/pip install -q --no-index --find-links /wheels peernode=={version}
-ln -s /opt/peernode/bin/peernode /usr/local/bin/
-sync -f /opt"""
-AS_TILL = "runuser -u till -- sqlite3 -cmd '.timeout 60000' /srv/till/till.db"
-SALES = "'SELECT count(*), sum(id * total) FROM sale'"
-MAIL = '#!/bin/sh\necho "$2: $(cat)" >>/var/mail/sent\n'
-TRIAL = "/opt/peernode.d/trial"
+__all__ = ["layers", "tools"]
+
 SHORT_TRIAL_S = 30
 """The time for a version that can never work. One that must work gets the script's default."""
 FAULTS = {
@@ -41,102 +32,6 @@ FAULTS = {
     "responder": "if 'reply' in sys.argv: sys.exit(1)",
     "everything": "sys.exit(2)",
 }
-
-
-class Chain:
-    """A server of this version, and the shop `shop17`."""
-
-    def __init__(self, server, shop, wheel):
-        self.server, self.shop, self._wheel, self.recipe = server, shop, wheel, Recipe()
-
-    def connect(self):
-        connect({self.server: SERVER_ADDRESS, self.shop: SHOP_ADDRESS})
-
-    def cut_power(self):
-        self.shop.cut_power()
-        self.shop.power_on()
-        self.connect()
-
-    def publish(self, version, fault=""):
-        """Send the shop this checkout's wheel under another version. The code `fault` runs before each command."""
-        path = self._wheel.with_name(self._wheel.name.replace(VERSION, version))
-        with (
-            zipfile.ZipFile(self._wheel) as source,
-            zipfile.ZipFile(Path(f"/proc/{self.server.init}/root", "wheels", path.name), "w") as target,
-        ):
-            for name in source.namelist():
-                data = source.read(name)
-                if name == "peernode/version.py" or ".dist-info/" in name:
-                    data = data.replace(VERSION.encode(), version.encode())
-                if name == "peernode/__init__.py":
-                    data += f"\nimport sys, time\n{fault}\n".encode()
-                target.writestr(name.replace(VERSION, version), data)
-        self.share(f"/wheels/{path.name}")
-
-    def share(self, file):
-        digest = self.server.run(f"cp {file} /srv/shared/; sha256sum <{file}").strip()
-        self.shop.await_output(f"sha256sum </srv/shared/{Path(file).name}", digest)
-
-    def upgrade(self, version, seconds=""):
-        """Run the page's command, and return its exit code and output."""
-        [command] = self.recipe.commands("6", 1)
-        done = self.server.attempt(command.replace("0.6.1", version).replace(".whl", f".whl {seconds}"))
-        return done.returncode, done.stdout.strip()
-
-    def sell(self):
-        self.shop.run(
-            f"{AS_TILL} 'PRAGMA synchronous=EXTRA; INSERT INTO sale (total) VALUES (abs(random() % 999))'"
-        )
-
-    def await_shop(self, condition):
-        wait_until(lambda: self.shop.attempt(condition).returncode == 0, 4 * DEADLINE_S, condition)
-
-    def check(self, version):
-        """Wait for the end of any upgrade. Only `version` is then left, and it sends all sales and answers."""
-        self.sell()
-        self.await_shop(f"test ! -e {TRIAL}")
-        self.sell()
-        sales = self.shop.run(f"{AS_TILL} {SALES}").strip()
-        self.server.await_output(f"sqlite3 -readonly /srv/tills/shop17.db {SALES}", sales)
-        self.server.await_output(
-            "peernode request shop --to shop17 'peernode version' | cut -d' ' -f4", version
-        )
-        self.server.await_output(f"peernode leaf list | grep -oF ' {version} '", version)
-        self.await_shop("peernode health && peernode ok-to-stop")
-
-
-@pytest.fixture(scope="module")
-def old_source(work_directory):
-    try:
-        extract_commit(PROTOCOL_8, work_directory / "0.5", ".", ":!tests")
-    except NoHistory as missing:
-        skip(missing)
-    return work_directory / "0.5"
-
-
-@pytest.fixture(scope="module")
-def tools(downloads):
-    return unpacked(downloads, "systemd-container")
-
-
-@pytest.fixture(scope="module")
-def layers(downloads, tools, work_directory):
-    """Return the layers of a disk whose /opt/peernode has only the dependencies."""
-    root, wheels = debian_root(downloads), dependency_wheels(downloads)
-
-    def install(target):
-        machine = Machine(work_directory / "dependencies", tools, [root])
-        shutil.copytree(wheels, machine.disk / "wheels")
-        try:
-            machine.boot().run(
-                "python3 -m venv /opt/peernode; /opt/peernode/bin/pip install --no-index /wheels/*"
-            )
-        finally:
-            machine.kill()
-        target.mkdir()
-        shutil.move(machine.disk / "opt", target)
-
-    return [downloads.kept("dependencies", (root.name, wheels.name), install), root]
 
 
 @contextmanager
@@ -187,37 +82,15 @@ def set_up(chain):
     return chain
 
 
-def test_a_shop_of_0_5_is_upgraded_and_returns(bare_chain, old_source):
-    """It was set up with the recipe of 0.5, and sells in each version. It returns by itself, and on request."""
-    chain, server, shop = bare_chain, bare_chain.server, bare_chain.shop
-    old = Recipe(old_source / "docs/recipes/shops/README.md")
-    old_wheel = build_wheel(old_source / "dist", old_source)
-    for machine in (server, shop):
-        shutil.copy(old_wheel, Path(f"/proc/{machine.init}/root", "wheels"))
-    shop.run(INSTALL.format(version="0.5.0"))
-    ticket = server.run("\n".join((*old.commands("Set"), *old.commands("1")))).split()[-1]
-    shop.run("\n".join(old.commands("1", 1)).replace("TICKET", ticket))
-    chain.check("0.5.0")
-    chain.share("/usr/local/bin/upgrade-shop")
-    for version in (VERSION, "0.5.0"):
-        chain.share(f"/wheels/peernode-{version}-py3-none-any.whl")
+def test_a_shop_of_the_newest_release_is_upgraded_and_returns(bare_chain, tmp_path):
+    """It was set up with the recipe of that release, and keeps selling. It returns by itself, and on request."""
+    upgrade_and_return(bare_chain, NEWEST, tmp_path)
 
-    with ThreadPoolExecutor() as pool:  # the link fails while the new version is installed
-        answer = pool.submit(chain.upgrade, VERSION, SHORT_TRIAL_S)
-        chain.await_shop("test -e /opt/peernode.d/b")
-        set_cable(chain, "down")
-        chain.await_shop(f"peernode version | grep -F {VERSION} && peernode sql status | grep sends")
-        chain.sell()
-        chain.await_shop("peernode version | grep -F 0.5.0")
-        set_cable(chain, "up")
-        assert "switched back" in answer.result()[1]
-    chain.check("0.5.0")
 
-    for version in (VERSION, "0.5.0", VERSION):
-        assert chain.upgrade(version) == (0, f"shop17  upgraded to {version}")
-        chain.check(version)
-        assert count_copies(shop) == 1
-    assert "ExecStart=/opt/peernode/bin/python3 " in shop.run("runuser -u till -- peernode service run")
+def test_a_shop_of_0_5_is_upgraded_and_returns(bare_chain, tmp_path):
+    """It returns to 0.5 only until it has moved over to the services of today's recipe."""
+    chain, server = bare_chain, bare_chain.server
+    old = upgrade_and_return(chain, PROTOCOL_8, tmp_path)
 
     move = Recipe(PAGE.with_name("from-0.5.md"))
     server.run("\n".join((*old.commands("7"), *move.commands("Server"), *move.commands("Shops"))))
@@ -226,6 +99,41 @@ def test_a_shop_of_0_5_is_upgraded_and_returns(bare_chain, old_source):
     code, output = chain.upgrade("0.5.0", SHORT_TRIAL_S)
     assert (code, "switched back" in output) == (8, True), output
     chain.check(VERSION)
+
+
+def upgrade_and_return(chain, commit, directory):
+    """Set up a shop of a release, and switch it to and fro, ending with this version. Return the release's recipe."""
+    server, shop = chain.server, chain.shop
+    old_source, old_version = source_of(commit, directory), VERSIONS[commit]
+    old = Recipe(old_source / "docs/recipes/shops/README.md")
+    old_wheel = build_wheel(old_source / "dist", old_source)
+    for machine in (server, shop):
+        shutil.copy(old_wheel, Path(f"/proc/{machine.init}/root", "wheels"))
+    shop.run(INSTALL.format(version=old_version))
+    ticket = server.run("\n".join((*old.commands("Set"), *old.commands("1")))).split()[-1]
+    shop.run("\n".join(old.commands("1", 1)).replace("TICKET", ticket))
+    chain.check(old_version)
+    chain.share("/usr/local/bin/upgrade-shop")
+    for version in (VERSION, old_version):
+        chain.share(f"/wheels/peernode-{version}-py3-none-any.whl")
+
+    with ThreadPoolExecutor() as pool:  # the link fails while the new version is installed
+        answer = pool.submit(chain.upgrade, VERSION, SHORT_TRIAL_S)
+        chain.await_shop("test -e /opt/peernode.d/b")
+        set_cable(chain, "down")
+        chain.await_shop(f"peernode version | grep -F {VERSION} && peernode sql status | grep sends")
+        chain.sell()
+        chain.await_shop(f"peernode version | grep -F {old_version}")
+        set_cable(chain, "up")
+        assert "switched back" in answer.result()[1]
+    chain.check(old_version)
+
+    for version in (VERSION, old_version, VERSION):
+        assert chain.upgrade(version) == (0, f"shop17  upgraded to {version}")
+        chain.check(version)
+        assert count_copies(shop) == 1
+    assert "ExecStart=/opt/peernode/bin/python3 " in shop.run("runuser -u till -- peernode service run")
+    return old
 
 
 def test_a_shop_with_a_problem_gets_only_a_version_that_is_no_worse(bare_chain):
@@ -349,8 +257,7 @@ def test_the_power_fails_during_an_upgrade(chain):
 
 def start_upgrade(chain, version, seconds=""):
     """Send the page's command, without waiting for an answer that will never come."""
-    command = chain.recipe.commands("6", 1)[0].replace("0.6.1", version).replace(".whl", f".whl {seconds}")
-    chain.server.run(f"({command}) >/dev/null 2>&1 &")
+    chain.server.run(f"({chain.upgrade_command(version, seconds)}) >/dev/null 2>&1 &")
 
 
 def set_cable(chain, state):
