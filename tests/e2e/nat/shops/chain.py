@@ -41,7 +41,7 @@ PROGRAMS = {
     "systemd-run": 'shift 3; setsid -f sh -c \'sleep 2; exec "$@"\' sh "$@" >/dev/null 2>&1',
     "sync": "",
     "pip": """case $1 in
-        wheel) head -c 1500000 /dev/urandom >"$4/peernode-0.6.1-py3-none-any.whl" ;;
+        wheel) head -c 1500000 /dev/urandom >"$4/peernode-1.0.0-py3-none-any.whl" ;;
         install) for wheel; do :; done; cp "$wheel" "$root/opt/installed" ;;
     esac""",
 }

@@ -62,10 +62,10 @@ def test_a_backup_is_tested_without_the_collations_of_its_till(tmp_path: Path) -
 
 def write_wheel(file: Path) -> None:
     """Write a wheel that makes the packages of this test visible, so that pip needs no network."""
-    info = "peernode-0.6.1.dist-info"
+    info = "peernode-1.0.0.dist-info"
     with zipfile.ZipFile(file, "w") as wheel:
         wheel.writestr("peernode.pth", f"import site; site.addsitedir({site.getsitepackages()[0]!r})\n")
-        wheel.writestr(f"{info}/METADATA", "Metadata-Version: 2.1\nName: peernode\nVersion: 0.6.1\n")
+        wheel.writestr(f"{info}/METADATA", "Metadata-Version: 2.1\nName: peernode\nVersion: 1.0.0\n")
         wheel.writestr(f"{info}/WHEEL", "Wheel-Version: 1.0\nRoot-Is-Purelib: true\nTag: py3-none-any\n")
         wheel.writestr(f"{info}/RECORD", "")
 
@@ -78,7 +78,7 @@ def test_a_node_survives_a_new_python(tmp_path: Path) -> None:
     programs = PROGRAMS | {"python3": f'exec {shlex.quote(sys.executable)} "$@"'}
     for name in ("systemctl", "sync", "python3"):
         write_program(tmp_path / "bin" / name, f"#!/bin/sh\nroot={tmp_path}\n{programs[name]}\n")
-    write_wheel(tmp_path / "srv/shared/peernode-0.6.1-py3-none-any.whl")
+    write_wheel(tmp_path / "srv/shared/peernode-1.0.0-py3-none-any.whl")
     variables = {"PATH": f"{tmp_path}/bin:{os.environ['PATH']}", "PIP_NO_INDEX": "1", "PYTHONPATH": ""}
 
     def run(*commands: str) -> int:
