@@ -32,8 +32,11 @@ def describe_lost_rows(database: Path, earlier: Path) -> str:
     return "the table {1} has {3} rows instead of {2}".format(*max(losses)) if losses else ""
 
 
-def has_all_rows(database: Path, earlier: Path) -> bool:
-    """Return whether each table has as many rows as in an `earlier` version, or else still has each of those rows."""
+def has_all_rows(database: Path, earlier: Path, *, allows_updates: bool = True) -> bool:
+    """Return whether each table still has each of its rows in an `earlier` version.
+
+    With `allows_updates`, an equal number of rows is enough, although they may be other rows.
+    """
     counts = _row_counts(database)
     with (
         suppress(sqlite3.DatabaseError),
@@ -41,7 +44,7 @@ def has_all_rows(database: Path, earlier: Path) -> bool:
         closing(_connect(earlier)) as old,
     ):
         for name, count in _row_counts(earlier).items():
-            if count is None or counts.get(name) != count:
+            if not allows_updates or count is None or counts.get(name) != count:
                 remaining = new.execute(query := f"SELECT * {_source(name)}")
                 if not all(row in remaining for row in old.execute(query)):
                     return False

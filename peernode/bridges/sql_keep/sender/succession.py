@@ -389,10 +389,13 @@ class Succession:
             if version is None:
                 self._spool.close()
                 return False
+            # `_continues_own` may have admitted an old file of this sender only by its numbers of rows.
+            if not is_certain and has_all_rows(
+                copy, version, allows_updates=head.writer != self._bridge.name
+            ):
+                return True
             loss = describe_lost_rows(copy, version) if is_certain else ""
             worth = Worth.REPORTED if loss else Worth.SPARE if has_all_rows(copy, version) else Worth.REPLACED
-            if worth is Worth.SPARE and not is_certain:
-                return True
             if not self._files.has_place(state, worth):
                 self._keep_previous(head)
                 return not loss

@@ -42,7 +42,7 @@ class Worth(IntEnum):
     """How much a saved version matters. When their number is at its limit, none displaces one of a higher worth."""
 
     SPARE = 0
-    """The file that has replaced it lacks no row."""
+    """The file that has replaced it seems to lack no row."""
     REPLACED = 1
     REPORTED = 2
     """The operator has been told about it."""
