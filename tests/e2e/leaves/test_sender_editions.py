@@ -113,11 +113,12 @@ def test_restarts_write_their_sales_under_the_same_ids(fleet: Fleet) -> None:  #
         for _ in range(3):
             sell(fleet, till, copy, 1)
             fleet.wait_for(lambda: len(store.editions()) == 1)
-            fleet.wait_for(lambda: sell(fleet, till, copy, 1) or store.editions()[0].id.startswith(b"t0-"))
+            fleet.wait_for(lambda: sell(fleet, till, copy, 1) or store.editions()[0].id.startswith(b"t"))
             ids.append(store.editions()[0].id)
             assert sender.stop() == 0
             sender.start()
-    assert ids == [b"t0-0", b"t0-1", b"t0-0"]
+    prefix = ids[0].partition(b"-")[0]
+    assert ids == [prefix + b"-0", prefix + b"-1", prefix + b"-0"]
 
 
 WITHHOLDS_CHUNKS = """

@@ -315,19 +315,20 @@ class Sender:
     def _lasting_prefix(self, latest: Edition) -> bytes | None:
         """Return a reusable key prefix under which no member holds unknown rows, or None if that cannot be told yet.
 
-        Normally the prefix depends only on the last takeover. But if this disk was restored from an old copy, an
-        unreachable member may hold a later version under that prefix. While a member is unreachable, the prefix is
-        therefore derived from `_series` and from the name of a member that holds `latest`. No sender process uses
-        that prefix before the member holds the process's full copy of the file, so the member knows of any later
-        process that has used it. Any earlier process with the same `_series` has ended with all its rows accounted
-        for.
+        Normally the prefix depends only on the last takeover and on this node's name. A second machine that was made
+        from this one's image thus overwrites no version that is still on its way. But if this disk was restored from
+        an old copy, an unreachable member may hold a later version under that prefix. While a member is unreachable,
+        the prefix is therefore derived from `_series` and from the name of a member that holds `latest`. No sender
+        process uses that prefix before the member holds the process's full copy of the file, so the member knows of
+        any later process that has used it. Any earlier process with the same `_series` has ended with all its rows
+        accounted for.
         """
         state, bridge = self._state, self._bridge
         # A leaf reports no lag, so asking its member would only delay the commit.
         if is_behind(bridge.node, allows_lag=bridge.is_on_leaf):
             return None
         if self._reaches_all_members():
-            return b"t%x-" % (state.term_start or state.term)
+            return b"t%08x-" % zlib.crc32(f"{state.term_start or state.term} {bridge.name}".encode())
         holders = set(self._store.holders(latest))
         if not bridge.is_on_leaf:
             holders &= {
