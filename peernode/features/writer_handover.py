@@ -147,7 +147,5 @@ async def wait_for_other_writers(runtime: Runtime, deadline_s: float) -> None:
     with trio.move_on_at(deadline_s):
         async with trio.open_nursery() as nursery:
             for member in node.members.values():
-                if member.state is MemberState.ALIVE and not (
-                    member.record.witness or member.record.is_metered
-                ):
+                if member.state is MemberState.ALIVE and not member.record.witness:
                     nursery.start_soon(wait_for, member.node)

@@ -124,10 +124,12 @@ def test_stopping_the_daemon_and_its_writers_at_once_loses_nothing(daemons, keep
         check_takeover(writer, standby)
 
 
-@pytest.mark.parametrize("order", ["at once", "writer last", "witness ends the majority"])
+@pytest.mark.parametrize(
+    "order", ["at once", "writer last", "witness ends the majority", "metered writer last"]
+)
 def test_stopping_all_machines_loses_nothing(daemons, keep, order):
     """The voter that ends the majority waits for the writer, so the others can return without the writer."""
-    first = daemons("a").start()
+    first = daemons("a").start(*(["--network", "metered"] if "metered" in order else []))
     second = daemons("b").start("--seed", first.address)
     options = ["--witness"] if "witness" in order else []
     third = daemons("c").start("--seed", first.address, *options)
