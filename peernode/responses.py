@@ -177,6 +177,8 @@ class Health(TypedDict):
 
     healthy: bool
     reasons: list[str]
+    is_awaited: NotRequired[bool]
+    """Present if all reasons end by themselves, as while a blob is arriving. Since 1.0."""
     may_fail: NotRequired[list[str]]
     """Descriptions of how many of which voters may fail. Present only if the cluster has a witness."""
     member_silent_ms: NotRequired[int]

@@ -131,8 +131,11 @@ def clock_view(api: Api) -> Clock:
 
 
 def health(api: Api, _: NoParams, respond: Responder[Health], sink: NotificationSink) -> None:
-    reasons = [visible_finding(sink.login, finding)["text"] for finding in health_findings(api)]
+    findings = list(health_findings(api))
+    reasons = [visible_finding(sink.login, finding)["text"] for finding in findings]
     response: Health = {"healthy": not reasons, "reasons": reasons}
+    if findings and all(finding.get("is_awaited") for finding in findings):
+        response["is_awaited"] = True
     if (silent_ms := CLAIMS.get(api).uplink_silent_ms()) is not None:
         response["member_silent_ms"] = silent_ms
     respond(

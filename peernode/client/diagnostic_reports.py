@@ -24,13 +24,18 @@ def collect_reports(node: Client, about: str, **params: object) -> list[tuple[Me
 
     Returns (member, report) for each member that has not left. The report is None if the member sent none.
     """
-    reports = {}
+    return [(member, reply and reply[about]) for member, reply in collect_replies(node, about, **params)]
+
+
+def collect_replies(node: Client, about: str, **params: object) -> list[tuple[Member, Any]]:
+    """Like `collect_reports`, but return each whole reply, which has the report under the key `about`."""
+    replies = {}
     for reply in node.request(REPORT_TOPIC, json.dumps({"about": about, **params})):
         # On older nodes any client may reply on this topic, so replies may be malformed.
         with suppress(ValueError, TypeError, KeyError):
-            payload = json.loads(reply.data or b"")
-            reports[payload["id"]] = payload[about]
-    return _by_member(node, reports)
+            if about in (payload := json.loads(reply.data or b"")):
+                replies[payload["id"]] = payload
+    return _by_member(node, replies)
 
 
 def watch_reports(node: Client, ask: Sequence[str]) -> list[tuple[Member, Any]]:

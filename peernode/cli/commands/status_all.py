@@ -8,7 +8,7 @@ from typing import Any
 
 from ...client import Client
 from ...client.answers import Member
-from ...client.diagnostic_reports import collect_reports, missing_report_reason
+from ...client.diagnostic_reports import collect_replies, missing_report_reason
 from ...client.errors import PeernodeError
 from ...responses import MetricsReport
 from ..output import Output, format_age, one_line
@@ -20,7 +20,12 @@ Row = dict[str, Any]
 
 def collect_rows(node: Client) -> list[Row]:
     """Return a status row for each member that has not left. An unresponsive member's metrics are None."""
-    return [row_of(member, metrics) for member, metrics in collect_reports(node, "figures")]
+    rows = []
+    for member, reply in collect_replies(node, "figures"):
+        rows.append(row := row_of(member, reply and reply["figures"]))
+        if reply and (kinds := reply.get("reason_kinds")) and all(kind.get("is_awaited") for kind in kinds):
+            row["is_awaited"] = True
+    return rows
 
 
 def note_omitted_leaves(node: Client, note: Callable[[str], None], command: str) -> None:
@@ -40,6 +45,12 @@ def row_of(member: Member, metrics: MetricsReport | None) -> Row:
     reported = metrics or unknown | {"version": member["version"], "reasons": [missing_report_reason(member)]}
     identity = {"name": member["name"], "id": member["id"], "state": member["state"]}
     return {**identity, "healthy": not reported["reasons"], **reported}
+
+
+def has_only_awaited_findings(rows: list[Row]) -> bool:
+    """Return whether some members have findings, and all of these end by themselves."""
+    degraded = [row for row in rows if not row["healthy"]]
+    return bool(degraded) and all("is_awaited" in row for row in degraded)
 
 
 def show_status(output: Output, rows: list[Row]) -> None:

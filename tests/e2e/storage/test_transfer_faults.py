@@ -1,6 +1,8 @@
 """Tests transfers of blobs on disks that really fill up, and what the status commands say about them."""
 
 import os
+import subprocess
+import sys
 from contextlib import ExitStack, suppress
 
 import pytest
@@ -8,13 +10,27 @@ import pytest
 from peernode.client.blobs import Blobs
 from peernode.text.progress import ERASE_LINE
 from tests.e2e.bridges.running import NODES
+from tests.e2e.harness.daemons import environment
 from tests.e2e.harness.full_disk import small_disk
+from tests.e2e.harness.patched_daemon import patched
 from tests.soak.bulk_faults.machines import filled, three_machines
 from tests.soak.bulk_faults.schedule import LOW_DISK_BYTES, Schedule, play
 from tests.waiting import wait_until
 
 SEED = 5
 BLOB_BYTES = 512 << 10
+PATIENT_HEALTH = "from peernode.cli.commands import status\nstatus.AWAITED_S = 600"
+GATED_FETCHES = """
+import os, trio
+from peernode.features.blobs.fetcher import Fetcher
+fetch = Fetcher._fetch
+async def gated(*arguments):
+    while not os.path.exists("{gate}"):
+        await trio.sleep(0.01)
+    return await fetch(*arguments)
+Fetcher._fetch = gated
+"""
+"""Code that holds up a daemon's transfers of blobs until the file `gate` exists."""
 
 
 @pytest.fixture(scope="module")
@@ -101,6 +117,29 @@ def test_joining_node_shows_a_progress_bar(daemons, monkeypatch):
             wait_until(lambda: last_line() == f"fetching data [{'-' * 20}] 0 bytes of 512.0 KiB (0 %)")
         with joiner.connect() as client:
             wait_until(lambda: "fetching data" not in last_line() and client.sync_status()["in_sync"])
+
+
+@pytest.mark.parametrize("options", [(), ("--all",)], ids=["one", "all"])
+def test_health_waits_for_a_blob_that_is_arriving(daemons, tmp_path, options):
+    """It exits with 0 when the blob has arrived, and with 8 if the blob is still missing after its wait."""
+    gate = tmp_path / "gate"
+    first = daemons("first").start()
+    second = daemons("second").start("--seed", first.address, prefix=patched(GATED_FETCHES.format(gate=gate)))
+    command = ("health", "--node", "second", *options)
+    wait_until(lambda: daemons.command(*command).returncode == 0)
+    with first.connect() as writer, second.connect() as lacking:
+        write_blob(writer, "video")
+        wait_until(lambda: lacking.health().get("is_awaited"))
+    late = daemons.command(*command)
+    assert (late.returncode, "still fetching 512.0 KiB" in late.stdout) == (8, True)
+
+    patient = (*patched(PATIENT_HEALTH), sys.executable, "-P", "-m", "peernode", *command)
+    with subprocess.Popen(
+        patient, env=environment(daemons.home), stderr=subprocess.PIPE, text=True
+    ) as health:
+        notice = health.stderr.readline()
+        gate.touch()
+    assert (health.returncode, "data is arriving" in notice) == (0, True)
 
 
 def test_one_fault_schedule(machines):
