@@ -5,7 +5,7 @@
 
 from __future__ import annotations
 
-from collections import deque
+from collections import Counter, deque
 from collections.abc import Iterator
 from itertools import pairwise
 
@@ -17,9 +17,9 @@ from peernode.protocol.versions import PROFILES_SINCE
 from ...api.api import Api, FeatureState
 from ...api.findings import warning
 from ...features.leaves.listing import leaf_views
-from ...limits import CLIENTS_MAX, MEMORY_EXCESS_FACTOR, RESTART_LOOP_MIN, RESTARTS_APART_S
+from ...limits import MEMORY_EXCESS_FACTOR, RESTART_LOOP_MIN, RESTARTS_APART_S
 from ...responses import NodeFinding
-from ...runtime.connection_limit import RAISE_FILE_LIMIT_HINT, files_for_clients
+from ...runtime.connection_limit import RAISE_FILE_LIMIT_HINT, SlotPool, files_for_clients
 from ...system.memory import resident_bytes
 from ...text.site_warning import site_warning
 from .health import network_remedy
@@ -61,20 +61,30 @@ def advisory_findings(api: Api) -> Iterator[NodeFinding]:
         if not (api.node.record.network or (member and member.record.network)):  # a profile expects that
             text = f"the network connection to {name} is poor: {reason}"
             yield warning("network", name, text, network_remedy(name), is_public=True)
-    limit, capacity = api.shared.connection_limit, min(CLIENTS_MAX, files_for_clients())
-    total = sum(not slot.is_idle for group in limit.all.known.groups.values() for slot in group)
-    if limit.recent_shortage is None and total > capacity * CLIENTS_WARNING_FRACTION:
-        text = (
-            f"{total} clients are connected, which is close to the limit (fewer than {capacity} can connect)"
-        )
-        more = f"; if that many are needed, {RAISE_FILE_LIMIT_HINT}" if capacity < CLIENTS_MAX else ""
-        yield warning(
-            "clients",
-            api.node.config.name,
-            text,
-            f"check why {limit.all.busiest_client()}{more}",
-            is_public=True,
-        )
+    yield from check_connections(api)
+
+
+def check_connections(api: Api) -> Iterator[NodeFinding]:
+    """Warn if a port is close to its own limit of connections, or all ports together to the limit of open files."""
+    limit = api.shared.connection_limit
+    if limit.recent_shortage is not None:  # `health` reports that
+        return
+    counts = Counter(
+        slot.port for slots in limit.all.known.groups.values() for slot in slots if not slot.is_idle
+    )
+
+    def crowded(
+        pool: SlotPool, count: int, capacity: int, name: str, more: str = ""
+    ) -> Iterator[NodeFinding]:
+        if count > capacity * CLIENTS_WARNING_FRACTION:
+            text = f"{count} clients are connected to {name}, which is close to its limit of {capacity}"
+            remedy = f"check why {pool.busiest_client()}{more}"
+            yield warning("clients", f"{api.node.config.name} {name}", text, remedy, is_public=True)
+
+    for port in filter(None, counts):
+        yield from crowded(port, counts[port], port.connections_max, port.name)
+    hint = f"; if that many are needed, {RAISE_FILE_LIMIT_HINT}"
+    yield from crowded(limit.all, counts.total(), files_for_clients(), "the daemon", hint)
 
 
 def check_sites(api: Api) -> Iterator[NodeFinding]:

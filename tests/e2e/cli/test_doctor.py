@@ -20,6 +20,7 @@ from ...waiting import wait_until
 from ..harness.daemons import Daemons
 from ..harness.hostile_peer import dial
 from ..harness.journal import await_applied
+from ..harness.leaves import add_leaf
 from ..harness.network_namespaces import hosts
 from ..harness.patched_daemon import patched
 from ..harness.wrong_clock import Clock
@@ -160,6 +161,31 @@ def test_connection_leak_is_reported_and_contained(daemons: Daemons) -> None:
         assert web.get("/").status == 200
         assert "not_accepted" not in b.log.read_text()
     wait_until(lambda: daemons.command("--node", "b", "set", "k", "v").returncode == 0)
+
+
+def test_each_port_is_judged_by_its_own_limit(daemons: Daemons) -> None:
+    """Leaves do not use up the connections of the local socket, so `doctor` warns only when that is nearly full."""
+    hub = daemons("a").start(prefix=patched("from peernode import limits\nlimits.CLIENTS_MAX = 8"))
+    for name in ("shop1", "shop2", "shop3"):
+        add_leaf(daemons, hub, name)
+    with ExitStack() as clients:
+
+        def warning_after(connections: int) -> str:
+            for _ in range(connections):
+                clients.enter_context(hub.connect()).status()
+            return findings(daemons, "warning").get("clients", {}).get("text", "")
+
+        assert warning_after(4) == ""
+        assert "connected to the local socket, which is close to its limit of 8" in warning_after(2)
+
+
+def test_connections_near_the_limit_of_open_files_are_reported(daemons: Daemons) -> None:
+    """The warning comes before any connection is refused, and says how to raise the limit."""
+    daemon = daemons("a").start(prefix=("prlimit", "--nofile=512"))
+    with ExitStack() as clients:
+        for _ in range(300):
+            clients.enter_context(daemon.connect()).status()
+        assert "LimitNOFILE" in findings(daemons, "warning")["clients"]["mend"]
 
 
 @pytest.mark.fast
