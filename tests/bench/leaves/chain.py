@@ -20,6 +20,7 @@ from unittest.mock import patch
 import msgspec
 import trio
 
+from peernode.bridges.sql_keep.copies.damage_check import RECORD_SUFFIX
 from peernode.bridges.sql_keep.copies.history.segments import history_path
 from peernode.bridges.sql_keep.shared.preconditions import sidecar_path
 from peernode.bridges.sql_keep.shared.sent_format import IMAGE_PREFIX, unpack_image
@@ -212,13 +213,16 @@ class Chain:
             node.put_many(log, keyspace=f"till/{name}")
 
     def _clone_copy(self) -> None:
+        """Clone the record of the daily check too. Otherwise all copies would be checked at the next start."""
         original = self.copy_of(self.first)
+        last_check = self.history_of(self.first).with_suffix(RECORD_SUFFIX).read_text()
         for name in self.imitated:
             for file in original.parent.glob(f"{original.name}*"):
                 shutil.copy2(file, file.with_name(file.name.replace(self.first, name)))
             sidecar = sidecar_path(self.copy_of(name))
             sidecar.write_text(sidecar.read_text().replace(self.first, name))
             shutil.copytree(self.history_of(self.first), self.history_of(name))
+            self.history_of(name).with_suffix(RECORD_SUFFIX).write_text(last_check.replace(self.first, name))
 
     def _record_sales(self, node: Client, till: Till) -> None:
         def new_rows(known: set[bytes]) -> dict[bytes, bytes]:
