@@ -53,9 +53,12 @@ def test_a_small_transaction_is_one_small_write(bridges):
     with bridges.cluster.connect("n1") as node:
 
         def reports():
-            stored = node.scan("keep/", keyspace="bridges")
+            """Omit those of a start and a first transfer, which can still be stored when the copy is complete."""
+            stored = ((it, json.loads(it.value)) for it in node.scan("keep/", keyspace="bridges"))
             return {
-                it.key: it.version for it in stored if json.loads(it.value)["keyspace"] == bridges.keyspace
+                it.key: it.version
+                for it, report in stored
+                if report["keyspace"] == bridges.keyspace and report.get("answers") and not report["transfer"]
             }
 
         def sell(number):
