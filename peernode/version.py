@@ -1,3 +1,3 @@
 """The version of this distribution, read by the build and by `peernode version`."""
 
-VERSION = "1.0.0"
+VERSION = "2.0.0.dev0"
