@@ -26,15 +26,18 @@ from ..clock import HybridClock
 from ..config import Config
 from ..core.turn import Turn
 from ..errors import Outcome, RequestError
+from ..kv.idempotency import REUSED_ID
 from ..limits import TXN_TASKS_MAX
 from ..types import FullKey, NodeId
 from .batching import is_batchable, merge_tasks, overwrite_bases, split_into_batches, timestamp_offsets
 from .coordinator_txn_state import ActiveTask, Attempt, VoteCount, build_ops
+from .failures import EARLIER_ATTEMPT_IN_DOUBT, KEYS_LOCKED, clock_skew_error, no_majority_error
 from .interfaces import CommittedStore, Timers, UnreadableEntry, VoterConfig
 from .key_queue import KeyQueue
 from .messages import Abstain, Accept, Accepted, LockWait, Prepare, Vote
 from .outbox import StepOutbox
 from .reads.quorum_read import QuorumReader, QuorumResult
+from .request_ids import identity_of, is_reused
 from .request_types import InDoubt, LeaseLost, TxnCommitted, TxnConflicted, TxnTask, VersionedValue, reply
 from .slow_voters import SlowVoters
 from .transaction import TxnHeader, TxnId, VoterGroup, majority
@@ -53,8 +56,6 @@ WOKEN_MAX = 8
 
 Only one acquires the key, but the others may be able to finish because their checks fail.
 """
-
-VOTERS_LOST_HINT = "if a majority of the current voters is permanently lost, add --force"
 
 BACKOFF_MIN_S = 0.01
 BACKOFF_MAX_S = 0.5
@@ -360,16 +361,16 @@ class Coordinator:
         """Handle a transaction outcome that this coordinator did not decide itself.
 
         If the transaction is a local attempt, the attempt ends. If it is another coordinator's commit, local tasks
-        with the same request id are reported as committed.
+        with the same request id end.
         """
         attempt = self._attempts.get(header.txid)
         if attempt is not None:
             self._end_attempt(turn, attempt, committed)
             self.release(turn, attempt.full_keys)
         elif committed and header.request_id is not None:
-            for active in list(self._active):
-                if active.task.request_id == header.request_id:
-                    self._respond_to_duplicate(turn, active, header)
+            identity = identity_of(header.request_id)
+            for active in [active for active in self._active if active.identity == identity]:
+                self._end_duplicate(turn, active, header)
 
     def _find_attempt(
         self, sender: NodeId, step: Vote | LockWait | Abstain | Accepted
@@ -460,6 +461,9 @@ class Coordinator:
                 self._retry(turn, attempt, active)
 
     def _retry(self, turn: Turn, attempt: Attempt, active: ActiveTask) -> None:
+        if active.reuses_id:
+            self._respond(turn, active, REUSED_ID)
+            return
         no_votes = [no_vote for votes in attempt.vote_counts for no_vote in votes.no.values()]
         reasons = {no_vote.reason for no_vote in no_votes}
         is_clock_behind = "late" in reasons and turn.now.mono_s - attempt.started_s < SKEW_DETECTION_S
@@ -470,12 +474,7 @@ class Coordinator:
             ]
         )
         if "clock" in reasons or is_clock_behind:
-            text = (
-                f"the clock of this node is {'behind' if is_clock_behind else 'ahead of'} the voters' clocks"
-            )
-            self._respond(
-                turn, active, RequestError("clock_skew", text, "see peernode status", retryable=True)
-            )
+            self._respond(turn, active, clock_skew_error(is_behind=is_clock_behind))
             return
         if attempt.has_lost_lease:
             self._respond(turn, active, LeaseLost())
@@ -497,6 +496,22 @@ class Coordinator:
         if not active.is_answered:
             reply(turn, active.task.ref, outcome)
             self._finish_task(turn, active)
+
+    def _end_duplicate(self, turn: Turn, active: ActiveTask, header: TxnHeader) -> None:
+        """End a task under whose request id the transaction `header` has committed.
+
+        A different request is refused only once its own attempt has aborted. Voters of other keyspaces may not know
+        the id, and could still commit it.
+        """
+        assert active.task.request_id is not None and header.request_id is not None
+        if active.is_answered:
+            return
+        if not is_reused(active.task.request_id, header.request_id):
+            self._respond_to_duplicate(turn, active, header)
+        elif any(active in attempt.batch for attempt in self._attempts.values()):
+            active.reuses_id = True
+        else:
+            self._respond(turn, active, REUSED_ID)
 
     def _respond_to_duplicate(self, turn: Turn, active: ActiveTask, header: TxnHeader) -> None:
         """Report success for a request that was already committed through another node.
@@ -534,22 +549,15 @@ class Coordinator:
             return
         in_flight = [a.header.txid for a in self._attempts.values() if active in a.batch]
         if active.has_duplicate:
-            text = "an earlier attempt of this request was started, and it is not yet known whether it was committed"
-            hint = "send the request again with the same request_id"
-            self._respond(turn, active, RequestError("unknown_outcome", text, hint, retryable=True))
+            self._respond(turn, active, EARLIER_ATTEMPT_IN_DOUBT)
         elif in_flight:
             self._respond(turn, active, InDoubt(in_flight[0]))
         elif (active.tries or active.has_waited) and not self._lacks_quorum(turn, active.task):
-            text = "timed out waiting for keys that other transactions had locked"
-            self._respond(turn, active, RequestError("timeout", text, "try again", retryable=True))
+            self._respond(turn, active, KEYS_LOCKED)
         else:
-            text = "no majority of the keyspace's voters is responding"
-            hint = (
-                "peernode health lists the missing voters and suggests a fix"
-                if active.task.reconfigures is None
-                else VOTERS_LOST_HINT
+            self._respond(
+                turn, active, no_majority_error(changes_voters=active.task.reconfigures is not None)
             )
-            self._respond(turn, active, RequestError("unavailable", text, hint, retryable=True))
 
     def _lacks_quorum(self, turn: Turn, task: TxnTask) -> bool:
         """Return whether a task is blocked by missing voters rather than by lock contention.

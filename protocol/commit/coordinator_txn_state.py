@@ -5,6 +5,7 @@ from __future__ import annotations
 from ..keyspaces.primary_lease_record import LEASE_KEY
 from ..types import FullKey, NodeId
 from .messages import Vote
+from .request_ids import identity_of
 from .request_types import Continuation, TxnTask
 from .transaction import Op, TxnHeader, VoterGroup, majority
 
@@ -47,6 +48,7 @@ class ActiveTask:
     def __init__(self, task: TxnTask, deadline_s: float) -> None:
         self.task = task
         self.full_keys = task.full_keys
+        self.identity = identity_of(task.request_id) if task.request_id is not None else None
         self.deadline_s = deadline_s
         self.is_answered = False
         self.has_waited = False
@@ -55,6 +57,8 @@ class ActiveTask:
         """Whether the local replica proved stale, so the next attempt must start with a quorum read."""
         self.has_duplicate = False
         """Whether the voters last reported another transaction with the same request id, in doubt or committed."""
+        self.reuses_id = False
+        """Whether another request has committed under this task's request id, so that no attempt may start."""
         self.tries = 0
         self.max_seen_timestamp = 0
         """The newest timestamp that voters have reported for the task's keys. The next attempt must exceed it."""

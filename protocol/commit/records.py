@@ -29,6 +29,7 @@ from ..types import FullKey
 from .messages import TxnState
 from .outbox import StepOutbox
 from .recovery import FIRST_RECOVERY_BALLOT
+from .request_ids import identity_of
 from .transaction import TXN_RECORD, AcceptorState, TxnHeader, TxnId, TxnRecord
 
 
@@ -55,8 +56,8 @@ class TxnRecords(Mapping[TxnId, TxnRecord]):
         self._in_doubt: dict[TxnId, TxnRecord] = {}
         """The records without an outcome. They are few, whereas a busy voter keeps many to detect retries."""
         self._txid_by_request: dict[bytes, TxnId] = {}
-        """For each client request id, the transaction that committed it, or that this voter voted YES on and that
-        may still commit.
+        """By the identity of each request id, the transaction that committed it, or that this voter voted YES on
+        and that may still commit.
         """
         self._awaiting_forget: dict[TxnId, float] = {}
         """Decided transactions for which no `Forget` has arrived, with the time at which the wait began, oldest
@@ -116,7 +117,7 @@ class TxnRecords(Mapping[TxnId, TxnRecord]):
 
     def by_request_id(self, request_id: bytes | None) -> TxnRecord | None:
         """Return the record of the committed or locally prepared transaction with a request id, if any."""
-        txid = self._txid_by_request.get(request_id) if request_id is not None else None
+        txid = self._txid_by_request.get(identity_of(request_id)) if request_id is not None else None
         return self._records[txid] if txid is not None else None
 
     def outcome_of(self, txid: TxnId) -> bool | None:
@@ -251,9 +252,7 @@ class TxnRecords(Mapping[TxnId, TxnRecord]):
     def drop_in_doubt(self, turn: Turn, txid: TxnId) -> None:
         """Delete the record of an in-doubt transaction, as if this node had never received it."""
         del self._in_doubt[txid]
-        request_id = self._records.pop(txid).header.request_id
-        if request_id is not None and self._txid_by_request.get(request_id) == txid:
-            del self._txid_by_request[request_id]
+        self._unindex_request_id(self._records.pop(txid).header)
         turn.stage(RecordRow(TXN_RECORD, _key(txid), None))
         self._outbox.note_staged(turn)
 
@@ -267,11 +266,10 @@ class TxnRecords(Mapping[TxnId, TxnRecord]):
         return self._clock.time.time_ms(turn.now) - timestamp_ms(header.timestamp)
 
     def _drop(self, turn: Turn, record: TxnRecord) -> None:
-        txid, request_id = record.header.txid, record.header.request_id
+        txid = record.header.txid
         assert record.outcome is not None
         del self._records[txid]
-        if request_id is not None and self._txid_by_request.get(request_id) == txid:
-            del self._txid_by_request[request_id]
+        self._unindex_request_id(record.header)
         self._undeleted[_key(txid)] = turn.now.mono_s
         self.delete_old_forgotten(turn)
         self._forgotten[_key(txid)] = msgspec.msgpack.encode(record)
@@ -287,13 +285,22 @@ class TxnRecords(Mapping[TxnId, TxnRecord]):
         return _decode(encoded) if encoded is not None else None
 
     def _index_request_id(self, record: TxnRecord) -> None:
-        request_id, txid = record.header.request_id, record.header.txid
-        if not request_id:
+        header = record.header
+        if not header.request_id:
             return
-        if record.outcome or (record.is_prepared and request_id not in self._txid_by_request):
-            self._txid_by_request[request_id] = txid
-        elif record.outcome is False and self._txid_by_request.get(request_id) == txid:
-            del self._txid_by_request[request_id]
+        if record.outcome:
+            self._txid_by_request[identity_of(header.request_id)] = header.txid
+        elif record.is_prepared:
+            self._txid_by_request.setdefault(identity_of(header.request_id), header.txid)
+        elif record.outcome is False:
+            self._unindex_request_id(header)
+
+    def _unindex_request_id(self, header: TxnHeader) -> None:
+        if (
+            header.request_id
+            and self._txid_by_request.get(identity := identity_of(header.request_id)) == header.txid
+        ):
+            del self._txid_by_request[identity]
 
 
 def empty_record(header: TxnHeader) -> TxnRecord:

@@ -1,5 +1,7 @@
 """Makes writes with a `request_id` idempotent: a retry gets the original response and writes nothing.
 
+A request that repeats the id and the keys of an earlier one with other content is refused.
+
 A response is stored in the same commit as its write. Its age is measured in cluster time, because the wall clock
 may be adjusted between a request and its retry.
 """
@@ -8,8 +10,10 @@ from __future__ import annotations
 
 import zlib
 from collections import OrderedDict
+from hashlib import blake2b
 from heapq import heapify, heappop, heappush
 from itertools import count
+from typing import assert_never
 
 import msgspec
 
@@ -17,12 +21,40 @@ from ..core.component import Component
 from ..core.memory import StoreMemory
 from ..core.rows import Entry, RecordRow
 from ..core.turn import Turn
+from ..errors import RequestError
+from ..inputs import Delete, Put, PutMany
 from ..limits import REQUEST_ITEMS_KEPT_MAX, REQUESTS_KEPT_MS
 from ..types import FullKey
 
 REQUEST_RECORD = "request"
 COMPRESSED_ENTRIES_MIN = 8
 """A result with this many entries is compressed in memory. Those of one batch differ in little but their keys."""
+DIGEST_BYTES = 16
+
+REUSED_ID = RequestError(
+    "invalid",
+    "nothing was written: the request_id belongs to an earlier request with other content",
+    "use a new request_id for each write, and repeat one only to retry exactly the same request",
+)
+
+
+def digest_of(content: object) -> bytes:
+    """Return a hash of a value that MessagePack can encode."""
+    return blake2b(msgspec.msgpack.encode(content), digest_size=DIGEST_BYTES).digest()
+
+
+def write_digest(write: Put | PutMany | Delete) -> bytes:
+    """Return a hash of what a write asks for. A retry may change only how long it waits, and for what."""
+    match write:
+        case Put():
+            lifetime = write.ttl_ms, write.while_alive, write.silence_s
+            return digest_of(("put", write.value, lifetime, write.if_version, write.if_absent, write.context))
+        case PutMany():
+            return digest_of(("mput", write.items, write.if_absent, write.contexts))
+        case Delete():
+            return digest_of(("delete", write.if_version))
+        case _:
+            assert_never(write)
 
 
 class CachedWrite(msgspec.Struct, frozen=True, array_like=True):
@@ -30,6 +62,8 @@ class CachedWrite(msgspec.Struct, frozen=True, array_like=True):
 
     at_ms: int
     entries: tuple[Entry, ...]
+    digest: bytes = b""
+    """The `write_digest` of the request. Results that version 1.0 has stored lack it."""
 
 
 class KeptResult(msgspec.Struct, frozen=True, gc=False):
@@ -44,9 +78,9 @@ class KeptResult(msgspec.Struct, frozen=True, gc=False):
         is_compressed = len(result.entries) >= COMPRESSED_ENTRIES_MIN
         return cls(result.at_ms, len(result.entries), zlib.compress(encoded, 1) if is_compressed else encoded)
 
-    def entries(self) -> tuple[Entry, ...]:
+    def decode(self) -> CachedWrite:
         is_compressed = self.entry_count >= COMPRESSED_ENTRIES_MIN
-        return _decode(zlib.decompress(self.packed) if is_compressed else self.packed).entries
+        return _decode(zlib.decompress(self.packed) if is_compressed else self.packed)
 
 
 _decode = msgspec.msgpack.Decoder(CachedWrite).decode
@@ -106,20 +140,30 @@ class IdempotencyCache:
         """The time of the oldest result, or None if there are no results."""
         return next(iter(self._results.values())).at_ms if self._results else None
 
-    def find(self, request_id: bytes | None, full_keys: list[FullKey]) -> tuple[Entry, ...] | None:
-        """Return the entries that this request id already wrote to `full_keys`, or None if it is not a retry."""
-        cached = self._results.get(request_id) if request_id else None
-        if cached is None:
-            return None
-        entries = cached.entries()
-        return entries if [(entry.keyspace, entry.key) for entry in entries] == full_keys else None
+    def find(
+        self, request_id: bytes, digest: bytes, full_keys: list[FullKey]
+    ) -> tuple[Entry, ...] | RequestError | None:
+        """Return the entries that this request has already written to `full_keys`, or None if it is a new one.
 
-    def record(self, turn: Turn, request_id: bytes, entries: tuple[Entry, ...], time_ms: int) -> None:
+        Return an error if the id has written these keys for a request with another `digest`.
+        """
+        kept = self._results.get(request_id)
+        if kept is None:
+            return None
+        cached = kept.decode()
+        if sorted((entry.keyspace, entry.key) for entry in cached.entries) != sorted(full_keys):
+            return None
+        return cached.entries if cached.digest in (digest, b"") else REUSED_ID
+
+    def record(
+        self, turn: Turn, request_id: bytes, digest: bytes, entries: tuple[Entry, ...], time_ms: int
+    ) -> None:
         """Stage the result of a request, and evict the results that exceed the age or size limit."""
         self._pool.make_room(time_ms)
         self.delete_evicted(turn)
         self._drop(request_id)  # the id may have been used before, for other keys
-        result = CachedWrite(time_ms, tuple(msgspec.structs.replace(entry, value=None) for entry in entries))
+        written = tuple(msgspec.structs.replace(entry, value=None) for entry in entries)
+        result = CachedWrite(time_ms, written, digest)
         encoded = msgspec.msgpack.encode(result)
         self._results[request_id] = KeptResult.of(result, encoded)
         self._pool.entry_count += len(entries)

@@ -6,7 +6,8 @@
 - C4: A commit that was acknowledged to a client is durable, and committed values are stored.
 - C5: Single keys are linearizable. Transactions and snapshots are strictly serializable.
 - C6: After the faults stop, every transaction is decided, unlocked, delivered and forgotten, and replicas converge.
-- C7: A client request takes effect at most once despite retries, and not at all if it was rejected.
+- C7: A client request takes effect at most once despite retries, and not at all if it was rejected. Another
+  request that reuses its id is not acknowledged.
 - C8: No lock is held for long while a majority is alive (liveness.py).
 - C9: Enough requests complete: 30 % during the faults, 80 % afterwards (runs.py).
 - C10: An epoch has at most one successor, whose voters complete their state transfer. C1 to C7 hold across epochs.
@@ -21,6 +22,7 @@ from typing import TYPE_CHECKING
 import msgspec
 
 from peernode.protocol.commit.messages import Prepare, Steps
+from peernode.protocol.commit.request_ids import identity_of
 from peernode.protocol.commit.request_types import TxnCommitted, VersionedValue
 from peernode.protocol.commit.transaction import (
     TXN_RECORD,
@@ -187,10 +189,10 @@ class InvariantChecker:
         return False if chosen is None and (keyspace, epoch + 1) in self._voters else chosen
 
     def _require_at_most_once(self, request: bytes, txid: TxnId) -> None:
-        other = self._by_request.setdefault(request, txid)
+        other = self._by_request.setdefault(identity_of(request), txid)
         require(
             other == txid,
-            f"C7: {request.decode()} was done twice, by {format_txid(other)} and {format_txid(txid)}",
+            f"C7: a request was done twice, by {format_txid(other)} and {format_txid(txid)}",
         )
 
     def on_committed(
@@ -218,6 +220,11 @@ class InvariantChecker:
         if request is not None:
             self._rejected.add(request)
 
+    def on_id_reused(self, request: bytes, outcome: object) -> None:
+        """Check the response to a request that has the id of an earlier commit, and other values."""
+        text = f"C7: other values under the id {request.decode()} were acknowledged"
+        require(not isinstance(outcome, TxnCommitted), text)
+
     def count(self, done: bool, *, faults: bool) -> None:
         self.tried[faults] += 1
         self.done[faults] += done
@@ -233,8 +240,9 @@ class InvariantChecker:
             self._check_peer(peer, {peer.id for peer in peers if peer.lost_store})
         contents = {tuple(sorted(peer.disk.entries.items())) for peer in peers}
         require(len(contents) == 1, "C6: nodes hold different values")
-        for request in sorted(self._rejected & self._by_request.keys()):
-            raise Violation(f"C7: {request.decode()} committed after its client was refused")
+        for request in sorted(self._rejected):
+            if identity_of(request) in self._by_request:
+                raise Violation(f"C7: {request.decode()} committed after its client was refused")
         for txid in self._acknowledged:
             require(self._outcomes.get(txid, True), f"C4: {format_txid(txid)} was acknowledged and aborted")
         self._check_values()

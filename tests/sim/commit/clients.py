@@ -6,6 +6,9 @@ from collections.abc import Callable
 from random import Random
 from typing import TYPE_CHECKING
 
+from msgspec.structs import replace
+
+from peernode.protocol.commit.request_ids import seal
 from peernode.protocol.commit.request_types import (
     InDoubt,
     KeyCheck,
@@ -76,12 +79,14 @@ class Client:
         self._random = Random(f"client/{model.seed}/{number}")
         self._count = 0
         self._last_seen: dict[FullKey, VersionedValue] = {}
+        self._last_commit: tuple[bytes, tuple[KeyWrite, ...]] | None = None
 
     def __str__(self) -> str:
         return f"c{self._number}"
 
     def next(self) -> None:
         if self._model.now > self._until_s:
+            self._reuse_request_id()
             return
         self._count += 1
         keyspaces = sorted(self._model.voters)
@@ -147,6 +152,8 @@ class Client:
             match outcome:
                 case TxnCommitted():
                     model.checks.on_committed(began_s, model.now, outcome, request)
+                    if request is not None:
+                        self._last_commit = request, changes
                     self._last_seen.update(
                         {c.full_key: VersionedValue(outcome.timestamp, c.value) for c in changes}
                     )
@@ -170,12 +177,23 @@ class Client:
             model.checks.count(isinstance(outcome, TxnCommitted | TxnConflicted), faults=was_faulty)
             self._schedule_next()
 
-        self._submit(
-            lambda peer, turn, ref: peer.commit.begin(
-                turn, TxnTask(ref, checks, changes, TIMEOUT_S, request)
-            ),
-            reply,
-        )
+        self._commit(checks, changes, request, reply)
+
+    def _reuse_request_id(self) -> None:
+        """Send the id and the keys of this client's last commit with other values, once."""
+        if self._last_commit is not None:
+            (request, changes), self._last_commit = self._last_commit, None
+            others = tuple(KeyWrite(change.full_key, request) for change in changes)
+            self._commit(
+                (), others, request, lambda outcome: self._model.checks.on_id_reused(request, outcome)
+            )
+
+    def _commit(self, checks, changes, request, reply: Reply) -> None:
+        def begin(peer: Peer, turn: Turn, ref: Reply) -> None:
+            task = TxnTask(ref, checks, changes, TIMEOUT_S)
+            peer.commit.begin(turn, replace(task, request_id=request and seal(request, task)))
+
+        self._submit(begin, reply)
 
     def _submit(self, call: Callable[[Peer, Turn, Reply], None], reply: Reply) -> None:
         """Send a request to a random running node. Call `reply` once: with the response, or None on timeout."""

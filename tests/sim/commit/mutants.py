@@ -186,6 +186,12 @@ def ignores_duplicate_requests(patch):
     patch.setattr(LocalVoter, "_find_duplicate", noop)
 
 
+@caught_by(random_faults(13), "C7")
+def takes_any_repeated_id_for_a_retry(patch):
+    """A coordinator acknowledges a request whose id has committed, without comparing the content."""
+    patch.setattr("peernode.protocol.commit.coordinator.is_reused", lambda *_: False)
+
+
 @caught_by(random_faults(273), "C1")
 def forgets_outcome_early(patch):
     """An outcome is forgotten after the first voter acknowledges it."""

@@ -10,6 +10,7 @@ import msgspec
 from peernode.protocol.clock import COUNTER_BITS
 from peernode.protocol.commit.messages import Step
 from peernode.protocol.commit.reconfig.voter_sets import ACTIVE_VOTER_RECORD
+from peernode.protocol.commit.request_ids import identity_of
 from peernode.protocol.commit.request_types import (
     InDoubt,
     ReadSnapshot,
@@ -77,7 +78,7 @@ def _text(value: object) -> str:
         case TxnId():
             return format_txid(value)
         case TxnHeader():
-            request = f" for {value.request_id.decode().strip('-')}" if value.request_id else ""
+            request = f" for {identity_of(value.request_id)[-3:].hex()}" if value.request_id else ""
             return f"{format_txid(value.txid)} {timestamp_text(value.timestamp)}{request}"
         case Op():
             base = "any" if value.base is None else timestamp_text(value.base)

@@ -5,6 +5,7 @@ from __future__ import annotations
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
+from msgspec.structs import replace
 
 from peernode.protocol.core.effects import Stage
 from peernode.protocol.core.rows import RecordRow
@@ -111,6 +112,30 @@ def test_different_request_is_executed(write: Put | PutMany) -> None:
     assert staged(rig.handle(write)) != []
 
 
+@pytest.mark.parametrize(
+    ("first", "second"),
+    [
+        (put(), put(value=b"other")),
+        (put(), put(ttl_ms=1000)),
+        (put(), put(if_absent=True)),
+        (put(), put(while_alive=True)),
+        (put(), Delete("d", "default", b"k")),
+        (Delete("d", "default", b"old"), put(b"old", b"")),
+        (put_many(b"1", b"2"), PutMany("many", "default", ((b"2", b"v", None), (b"1", b"other", None)))),
+    ],
+)
+def test_reused_id_with_other_content_is_refused(first, second) -> None:
+    """The same id and keys with other content write nothing, also after a restart, and spoil no true retry."""
+    first, second = (replace(write, request_id=REQUEST) for write in (first, second))
+    rig = rig_with_old_key()
+    rig.handle(first)
+    written = versions(rig.commit())
+    for node in (rig, Rig(disk=rig.disk, run=2).start()):
+        refused = node.handle(second)
+        assert (codes(refused), staged(refused)) == (["invalid"], [])
+        assert versions(node.handle(replace(first, acks_wait_ms=1))) == written
+
+
 def test_a_refused_request_may_be_repeated() -> None:
     """A request that had no effect is not cached, so its id can be used again."""
     rig = rig_with_old_key()
@@ -196,5 +221,5 @@ def test_cache_entry_count_stays_accurate(plan: list[tuple[str, bytes, list[byte
                 rig.now_s += REQUESTS_KEPT_MS / 2000
         results = rig.node.components.key_writer.idempotency_cache
         cached = results._results.values()
-        assert results._pool.entry_count == sum(len(result.entries()) for result in cached)
+        assert results._pool.entry_count == sum(len(result.decode().entries) for result in cached)
         assert [result.at_ms for result in cached] == sorted(result.at_ms for result in cached)
