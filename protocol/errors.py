@@ -65,3 +65,12 @@ class RequestError(Outcome, frozen=True, gc=False):
     retryable: bool = False
     details: tuple[tuple[str, object], ...] = ()
     """Extra fields for some error codes, such as the versions that were found or the id of a transaction."""
+
+
+STOPPING = RequestError(
+    "unavailable",
+    "the daemon is stopping, and has not executed the request",
+    "send it to another node, or again when this one is back",
+    retryable=True,
+    details=(("unsent", True),),
+)

@@ -29,7 +29,8 @@ _LINGERING = trio.lowlevel.RunVar[int]("lingering_refusals", 0)
 
 async def serve_remote_client(runtime: Runtime, stream: TlsStream, client: ClientIdentity) -> None:
     """Relay a remote client's TLS connection to the socket frontend until it closes or access is revoked."""
-    scope, reasons = trio.CancelScope(), list[str]()
+    # A stopping daemon closes the socket, which ends the relay after it has forwarded the last responses.
+    scope, reasons = trio.CancelScope(shield=True), list[str]()
 
     def on_revoked(reason: str) -> None:
         reasons.append(reason)

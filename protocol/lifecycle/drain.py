@@ -1,4 +1,5 @@
-"""Graceful leave: waits until all linked peers have this node's writes, then announces the leave.
+"""Graceful leave: answers the transactions that have begun, waits until all linked peers have this node's writes,
+and then announces the leave.
 
 membership/leave_acks.py then waits for the announcement to be acknowledged.
 """
@@ -13,6 +14,7 @@ from ..antientropy.receiver import SyncReceiver
 from ..core.component import Component, InputHandler
 from ..core.turn import Turn
 from ..inputs import Input
+from ..limits import COMMITS_DRAIN_S
 from ..membership.membership import Membership
 from ..replica.replica import Replica
 
@@ -28,7 +30,7 @@ class Leave(Input, frozen=True):
 
 
 class DrainParticipant(Protocol):
-    """A component with work outside the root store that should finish before the node leaves."""
+    """A component with work that should finish before the node leaves."""
 
     def begin_drain(self) -> None: ...
 
@@ -40,13 +42,19 @@ class Drain(Component):
     """Delays a graceful leave until linked peers have this node's writes, or until a timeout."""
 
     def __init__(
-        self, replica: Replica, sync: SyncReceiver, membership: Membership, participant: DrainParticipant
+        self,
+        replica: Replica,
+        sync: SyncReceiver,
+        membership: Membership,
+        participant: DrainParticipant,
+        transactions: DrainParticipant,
     ) -> None:
         self._replica = replica
         self._sync = sync
         self._membership = membership
         self._written_at_start = (replica.origin, replica.versions.own_head)
-        self._participant = participant
+        self._participant, self._transactions = participant, transactions
+        self._awaits_commits = True
         self._leave: Leave | None = None
         self._until_s = inf
 
@@ -64,13 +72,19 @@ class Drain(Component):
     def _on_leave(self, turn: Turn, leave: Leave) -> None:
         if self._leave is None:
             self._leave = leave
-            self._until_s = turn.now.mono_s + leave.drain_timeout_s
+            self._until_s = turn.now.mono_s + COMMITS_DRAIN_S
+            self._transactions.begin_drain()
             self._participant.begin_drain()
 
     def leave_if_drained(self, turn: Turn) -> None:
         """Announce a pending leave once all linked peers have this node's writes, or the drain has timed out."""
         if self._leave is None or self._membership.is_leaving:
             return
+        if self._awaits_commits:
+            if not self._transactions.is_drained and turn.now.mono_s < self._until_s:
+                return
+            self._awaits_commits = False
+            self._until_s = turn.now.mono_s + self._leave.drain_timeout_s
         written = self._replica.origin, self._replica.versions.own_head
         lacking = self._sync.peer_heads.peers_lacking(*written)
         if (lacking or not self._participant.is_drained) and turn.now.mono_s < self._until_s:

@@ -19,7 +19,7 @@ from typing import Any
 
 from msgspec.structs import replace
 
-from peernode.protocol.errors import RequestError
+from peernode.protocol.errors import STOPPING, RequestError
 from peernode.protocol.inputs import OwnerDisconnected
 from peernode.protocol.limits import CHUNK_BYTES_MAX
 
@@ -57,6 +57,7 @@ from .rpc import (
 LOCAL_ORIGIN = ClientOrigin("socket")
 _STRING_TYPES = (str, bytes)
 CHUNK_METHODS = frozenset(name for name, spec in METHOD_TABLE.items() if spec.handles_chunk)
+READ_METHODS = frozenset(name for name, spec in METHOD_TABLE.items() if spec.is_read_only)
 UNCOUNTED_BYTES_MAX = 1024
 """A connection that buffers at most this many bytes is left out of the server-wide total.
 
@@ -73,7 +74,7 @@ OVERLOADED = RequestError(
 OVERLOADED_AFTER_DELIVERY = replace(
     OVERLOADED, message=f"the request was delivered, but {OVERLOADED.message}", retryable=False
 )
-OVERLOAD_ERRORS = {name: OVERLOADED for name, kind in METHOD_TABLE.items() if kind.is_read_only} | {
+OVERLOAD_ERRORS = dict.fromkeys(READ_METHODS, OVERLOADED) | {
     "cache.get": OVERLOADED,
     "event.request": OVERLOADED_AFTER_DELIVERY,
 }
@@ -121,6 +122,7 @@ class SocketConnection:
         """Whether the client has logged in or need not do so."""
         self._has_failed_login = False
         self._in_flight = 0
+        self._reads_in_flight = 0
         self._held_bytes = 0
         """The total size of this connection's in-flight requests and unsent output."""
         self._counted_bytes = 0
@@ -247,6 +249,16 @@ class SocketConnection:
             self._is_write_blocked = bool(self._send_buffer)
             self._close_if_done()
 
+    def dismiss(self) -> None:
+        """Close the connection because the daemon stops, after sending as much output as the socket accepts.
+
+        If no write is in progress, the client is told that its unanswered requests have had no effect.
+        """
+        if self._in_flight == self._reads_in_flight:
+            self._enqueue(connection_error(STOPPING))
+        self.flush()
+        self.close()
+
     def close(self) -> None:
         if self._is_closed:
             return
@@ -336,6 +348,7 @@ class SocketConnection:
             if kind == REQUEST and isinstance(request_id, int) and isinstance(method, _STRING_TYPES):
                 self._in_flight += 1
                 name = method if type(method) is str else as_text(method)
+                self._reads_in_flight += name in READ_METHODS
                 if name in CHUNK_METHODS:
                     size = max(size, CHUNK_BYTES_MAX)
                     prepare_for_chunks(self._sock)
@@ -367,6 +380,7 @@ class SocketConnection:
             self._build_deferred()
             return
         self._in_flight -= 1
+        self._reads_in_flight -= method in READ_METHODS
         self._held_bytes -= size
         if self._is_pipe_broken:
             self._report_held_bytes()

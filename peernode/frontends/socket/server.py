@@ -9,7 +9,7 @@ from contextlib import suppress
 
 import trio
 
-from peernode.protocol.errors import RequestError
+from peernode.protocol.errors import STOPPING, RequestError
 from peernode.protocol.identity.certificates import ClientIdentity
 from peernode.protocol.types import node_text
 
@@ -85,8 +85,10 @@ class SocketServer(PollLoop[SocketConnection]):
 
     def close(self) -> None:
         self.api.runtime.attach_remote_client = None
+        if self._listener is not None and self.api.node.is_leaving:
+            _refuse_all(self._listener)
         for client in list(self.registry.open):
-            client.close()
+            client.dismiss()
 
     async def maintain_socket_file(self, restore: RestoreListener) -> None:
         """Periodically recreate the socket file if it was removed. Existing connections are unaffected."""
@@ -164,6 +166,14 @@ class SocketServer(PollLoop[SocketConnection]):
         connection = SocketConnection(accepted, self.registry, slot.is_owner, origin, login, slot, on_close)
         self.registry.open.add(connection)
         return connection
+
+
+def _refuse_all(listener: socket.socket) -> None:
+    """Refuse waiting and further connections. Their clients could not tell that their requests were never read."""
+    with suppress(OSError):  # raised once no connection is waiting
+        listener.shutdown(socket.SHUT_RD)
+        while True:
+            _refuse(listener.accept()[0], STOPPING)
 
 
 def _refuse(accepted: socket.socket, error: RequestError) -> None:
