@@ -56,7 +56,7 @@ async def poll_invalidations(channel: AsyncChannel, near: NearCache, now_s: floa
     """Process received invalidations, and ping the daemon if the cache is due for revalidation."""
     await channel.poll()
     if near.claim_ping(now_s):
-        await channel.send_one_way(PING)
+        channel.send_one_way(PING)
     near.next_poll_s = now_s + POLL_INTERVAL_S
 
 

@@ -12,12 +12,13 @@ from pathlib import Path
 from typing import Self
 
 import anyio
+from anyio.lowlevel import checkpoint
 
 from ..client.answers import Change, Event, Member, Notice, Place
 from ..client.calls import requests
 from ..client.calls.requests import Bytes
 from ..client.errors import NoDaemon, PeernodeError, disconnected_error
-from ..client.transport.connection import is_readable
+from ..client.session_token import ObservingSession
 from ..client.transport.reconnect import RECONNECT_INTERVAL_S, DaemonOutage, warn_if_single_member
 from ..client.transport.resume_state import EventResumeState, ResumeState, WatchResumeState
 from ..system.boot_clock import boot_time_s
@@ -28,6 +29,7 @@ class AsyncSubscription(AsyncChannel):
     """The dedicated connection of one subscription. It is closed together with the client's `channel`."""
 
     kind = "subscription"
+    notices_max = None
 
     def __init__(
         self, sock: sockets.socket, path: Path, channel: AsyncChannel, state: ResumeState, uses_session: bool
@@ -41,7 +43,6 @@ class AsyncSubscription(AsyncChannel):
             password=channel.password,
         )
         self._state, self._client = state, channel
-        self._notices: deque[Notice] = deque()
         self._resubscribe_lock = anyio.Lock()
 
     async def subscribe(self) -> None:
@@ -62,14 +63,15 @@ class AsyncSubscription(AsyncChannel):
     async def next_notice(self) -> Notice:
         """Return the next notification. If the connection is lost, raise `NoDaemon` instead of resubscribing."""
         self.check_usable()
-        while not self._notices:
-            await self._read()
+        with self._closing_if_interrupted():
+            await self._connection.wait(lambda: bool(self._notices))
         return self._notices.popleft()
 
     async def has_notice(self) -> bool:
         """Return whether `next_notice` would return at once."""
-        while not self._notices and self._failure is None and is_readable(self._sock):
-            await self._read()
+        with self._closing_if_interrupted():
+            while not self._notices and self._connection.poll():
+                await checkpoint()
         return bool(self._notices)
 
     async def await_daemon(self) -> None:
@@ -78,9 +80,6 @@ class AsyncSubscription(AsyncChannel):
 
     async def reconnect(self) -> None:
         raise NoDaemon(f"this subscription lost its connection to {self.path}", hint="subscribe again")
-
-    def _on_notification(self, notice: Notice) -> None:
-        self._notices.append(notice)
 
     async def _await_daemon(self) -> None:
         """Wait until the daemon is back, and subscribe again, if no other task has. Raises PeernodeError."""
@@ -115,7 +114,7 @@ class AsyncSubscription(AsyncChannel):
             return members
         finally:
             if not is_subscribed:
-                self._failure = self._closed or disconnected_error(self.path)
+                self._connection.close_with(disconnected_error(self.path))
 
 
 class AsyncNotices:
@@ -258,6 +257,8 @@ async def open_subscription(
         try:
             channel.check_usable()  # the client may have been closed while connecting
             await subscription.subscribe()
+            # A subscription resumes from its own position, even if the session's last writes died with their node.
+            subscription.session = subscription.session and ObservingSession(subscription.session)
             yield subscription
         finally:
             channel.subscriptions.discard(subscription)

@@ -4,8 +4,8 @@ from typing import Self
 
 from ..client.calls import requests
 from ..client.calls.requests import Bytes
-from ..client.errors import NoDaemon, NotFound, TimedOut
-from ..client.transaction import TransactionBuffer, unknown_outcome_error
+from ..client.errors import NotFound, PeernodeError, TimedOut
+from ..client.transaction import TransactionBuffer, unanswered_commit_error
 from .connection import AsyncChannel
 
 
@@ -15,6 +15,7 @@ class AsyncTransaction(TransactionBuffer):
     def __init__(self, wire: AsyncChannel, keyspace: str, after: str | None = None) -> None:
         super().__init__(keyspace, wire.timeout_s, after)
         self._channel = wire
+        self._sent_on: AsyncChannel | None = None
         self._check_usable()
 
     async def __aenter__(self) -> Self:
@@ -40,16 +41,20 @@ class AsyncTransaction(TransactionBuffer):
 
         Raises `Conflict`, and writes nothing, if a key that was read has changed or an `expect` condition fails.
         Raises `UnknownOutcome` if no response arrives; the transaction may or may not have committed.
+        A transaction commits once: calling this method again after a success does nothing.
         """
-        self._check_usable()
-        if self.is_empty:
+        if not self._needs_commit:
             return
-        await self._channel.ensure_ready()
+        if self._sent_on is not None:
+            try:
+                await self._sent_on.await_commit(self.request_id)
+            except TimedOut as error:
+                raise unanswered_commit_error(error) from error
+        channel = self._sent_on = await self._channel.pin()
         try:
-            await self._channel.await_commit(self.request_id)
-            response = await self._channel.call_raw(requests.commit(self.params()))
-        except (NoDaemon, TimedOut) as error:
-            raise unknown_outcome_error(error) from error
+            response = await channel.call_raw(self._begin_commit())
+        except PeernodeError as failure:
+            response = unanswered_commit_error(failure)
         self._record_outcome(response)
 
     def _check_usable(self) -> None:

@@ -22,6 +22,7 @@ from contextlib import AbstractContextManager, contextmanager, suppress
 from functools import partial
 from typing import Any, NamedTuple
 
+from ..system.boot_clock import monotonic_s
 from .blob_format import (
     BLOB_BYTES_MAX,
     BLOB_CHUNKS_MAX,
@@ -131,12 +132,12 @@ class Blobs:
 
     def state(self, ref: BlobRef, wait_s: Duration = 0) -> BlobState:
         """Return how much of a blob the daemon holds, after waiting up to `wait_s` for it to be complete."""
-        deadline_s = time.monotonic() + seconds(wait_s)
+        deadline_s = monotonic_s() + seconds(wait_s)
         while True:
-            wait_ms = _wait_ms(deadline_s - time.monotonic())
+            wait_ms = _wait_ms(deadline_s - monotonic_s())
             response = self._calls.call("blob.state", ref=ref.packed, wait_ms=wait_ms)
             state = BlobState(*(response[name] for name in BlobState._fields))
-            if state.is_complete or time.monotonic() >= deadline_s:
+            if state.is_complete or monotonic_s() >= deadline_s:
                 return state
 
     def chunks(self, ref: BlobRef) -> list[Chunk]:
@@ -203,7 +204,7 @@ class Blobs:
         """Return the result of a read, repeating it while the blob arrives. `msgid` is an attempt already sent."""
         stall = self._calls.stall_timer(method)
         while True:
-            sent_s = time.monotonic()
+            sent_s = monotonic_s()
             try:
                 return self._calls.result(msgid or self._calls.send(method, **params))
             except PeernodeError as error:
@@ -211,7 +212,7 @@ class Blobs:
                 if not is_late or stall.is_stalled(self.state(ref).bytes_held):
                     raise
             if not msgid:
-                time.sleep(max(0.0, sent_s + POLL_S - time.monotonic()))
+                time.sleep(max(0.0, sent_s + POLL_S - monotonic_s()))
             msgid = 0
 
 
@@ -368,13 +369,13 @@ class _StallTimer:
         self._stall_s = stall_s
         self._report = report
         self._count = 0
-        self._changed_s = time.monotonic()
+        self._changed_s = monotonic_s()
 
     def is_stalled(self, count: int) -> bool:
         if count != self._count:
-            self._count, self._changed_s = count, time.monotonic()
-        self._report(time.monotonic() - self._changed_s)
-        return time.monotonic() - self._changed_s >= self._stall_s
+            self._count, self._changed_s = count, monotonic_s()
+        self._report(monotonic_s() - self._changed_s)
+        return monotonic_s() - self._changed_s >= self._stall_s
 
 
 def _read_file(directory: bytes, chunk: Chunk) -> bytes | None:

@@ -13,6 +13,10 @@ REQUEST_BYTES_MAX = 1 << 20
 
 The client must not import the daemon's constant, so a test checks that the two are equal.
 """
+REQUEST_VALUES_MAX = 32 * 1024
+"""The elements of all lists and maps in one request."""
+LIST_ELEMENTS_MAX = 4096
+"""The elements of one list or map in a request."""
 PASSWORD_FILE_BYTES_MAX = 4096
 """The size of a password file. A larger file was named by mistake, and is not sent to the daemon."""
 CHUNK_BYTES_MAX = 960 * 1024

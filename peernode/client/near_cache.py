@@ -184,6 +184,10 @@ class NearCache:
         named_key = (params.get("keyspace", DEFAULT_KEYSPACE), params["key"]) if "track" in params else None
         self._in_flight[msgid] = named_key, boot_time_s()
 
+    def on_withdrawn(self, msgid: int) -> None:
+        """Forget a request that will not be sent after all."""
+        self._in_flight.pop(msgid, None)
+
     def on_response(self, msgid: int, error: Any, result: Any) -> None:
         """Revalidate the cache on any response, and cache the result of a tracked read."""
         named_key, sent_s = self._in_flight.pop(msgid, (None, 0.0))

@@ -15,6 +15,7 @@ from itertools import count
 from threading import Lock
 from typing import NamedTuple
 
+from ..system.signal_safe_lock import SignalSafeLock
 from .answers import Event, Notice
 from .calls import requests
 from .calls.requests import RpcRequest
@@ -41,7 +42,7 @@ class ResponderState:
     """
 
     def __init__(self) -> None:
-        self._lock = Lock()
+        self._lock = SignalSafeLock(Lock())
         """Lets other threads reply while one waits for the next request."""
         self._queues: dict[Requester, deque[Event]] = {}
         self._queued = self._queued_bytes = 0

@@ -11,17 +11,23 @@ between any two updates.
 from __future__ import annotations
 
 from base64 import urlsafe_b64decode, urlsafe_b64encode
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from typing import Any
 
 import msgpack
 
 from ..method_table import METHOD_TABLE
+from .errors import TimedOut
 
 BEHIND = "behind"
 """The key in an error's `details` that means the node lacks writes covered by the request's session token.
 
 The node did not execute the request.
+"""
+SESSION_RESET = "session_reset"
+"""The key in an error's `details` that means the session has given up on writes that no reachable node has.
+
+That error is the application's only notice, so the request must not be retried silently.
 """
 
 
@@ -32,6 +38,8 @@ class CausalSession:
         self._tokens: set[str] = set()
         self.tokenless_methods: set[str] = set()
         """Methods that are sent without a session token, because an older daemon rejected the parameter."""
+        self.on_timeout: Callable[[TimedOut], None] = lambda error: None
+        """Called with the error of each request that has timed out, possibly because it waited for the token."""
 
     @property
     def token(self) -> str:
@@ -51,6 +59,17 @@ class CausalSession:
     def reset_to(self, *tokens: str) -> None:
         """Replace all tokens with `tokens`, giving up the guarantee for writes that they do not cover."""
         self._tokens = {*tokens}
+
+
+class ObservingSession(CausalSession):
+    """Adds the writes that a connection observes to `session`, but makes that connection wait for none."""
+
+    def __init__(self, session: CausalSession) -> None:
+        super().__init__()
+        self._session = session
+
+    def advance(self, token: str, *superseded: str) -> None:
+        self._session.advance(token, *superseded)
 
 
 class SessionTracker:

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from contextlib import suppress
-from threading import RLock
 from typing import Protocol
 
 from ..client.calls import requests
@@ -20,6 +19,7 @@ from ..client.transport.fork_safety import (
 )
 from ..resilience.health_probes import Health, health_of
 from ..system.boot_clock import boot_time_s
+from ..system.signal_safe_lock import SignalSafeLock
 
 HEALTHY_S = 0.1
 DEGRADED_S = 0.5
@@ -106,7 +106,7 @@ class NodeDiscovery:
     def __init__(self, nodes: DiscoverableNodes) -> None:
         self._nodes = nodes
         self._discovered: set[str] = set()
-        self._background, self._lock = BackgroundThread(self._refresh_loop), PerProcess(RLock)
+        self._background, self._lock = BackgroundThread(self._refresh_loop), PerProcess(SignalSafeLock)
 
     def start(self) -> None:
         """On the first call in a process, discover nodes and start the refresh thread. Raises `PeernodeError`."""

@@ -12,18 +12,19 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager, nullcontext
-from threading import RLock
 from typing import Any, Generic, Literal, NamedTuple, TypeVar
 
 from ..client.calls.requests import RpcRequest
 from ..client.errors import UNSENT, Closed, NoDaemon, PeernodeError, TimedOut
-from ..client.session_token import BEHIND, CausalSession
+from ..client.session_token import BEHIND, SESSION_RESET, CausalSession
 from ..client.transport.fork_safety import PerProcess
 from ..client.transport.reconnect import is_unsynced_error
 from ..method_table import METHOD_TABLE, MethodSpec
 from ..resilience.balance import Balancer, LeastInFlight, NoNode, RoundRobin, Weighted
 from ..resilience.circuit import CircuitBreaker
 from ..resilience.health_probes import Health
+from ..system.boot_clock import monotonic_s
+from ..system.signal_safe_lock import SignalSafeLock
 from ..text import legacy
 
 T = TypeVar("T")
@@ -66,12 +67,13 @@ class NodeRouter:
         self._is_behind = is_behind
         self._is_unreachable = is_unreachable
         self._breakers: dict[str, CircuitBreaker] = {}
-        self._lock, self._sticky_node = PerProcess(RLock), ""
+        self._lock, self._sticky_node = PerProcess(SignalSafeLock), ""
         self.session = CausalSession()
+        self.session.on_timeout = self._give_up_lost_writes
 
     def breaker(self, node: str) -> CircuitBreaker:
         return self._breakers.get(node) or self._breakers.setdefault(
-            node, CircuitBreaker(failures=5, timeout_s=5, counts=PeernodeError)
+            node, CircuitBreaker(failures=5, timeout_s=5, counts=PeernodeError, clock=monotonic_s)
         )
 
     def on_interrupted(self, node: str) -> None:
@@ -96,10 +98,15 @@ class NodeRouter:
         """Return the nodes that are not down and whose circuit breaker is not open."""
         return {state.node for state in self.states() if state.health != "down" and state.circuit != "open"}
 
-    def are_all_behind(self) -> bool:
-        """Return whether nodes are available, and each of them lacks writes that the client has observed."""
+    def _give_up_lost_writes(self, error: TimedOut) -> None:
+        """Reset the session, and note that in `error`, if each available node lacks writes that the client has seen.
+
+        Every request that carries the session's token reports its timeout here, whether or not it is a `RoutedCall`.
+        """
         available = self.available_nodes()
-        return bool(available) and all(map(self._is_behind, available))
+        if available and all(map(self._is_behind, available)):
+            self.session.reset_to()
+            error.details[SESSION_RESET] = True
 
     @contextmanager
     def last_attempt(self) -> Iterator[None]:
@@ -163,9 +170,7 @@ class RoutedCall(Generic[T]):
                 self._route.reset_breaker(node)
         except PeernodeError as failure:
             self._is_sent &= UNSENT not in failure.details
-            if isinstance(failure, TimedOut) and self._route.are_all_behind():
-                # The timeout is shorter than the node's wait for the missing writes, so it never reports them.
-                self._route.session.reset_to()
+            if SESSION_RESET in failure.details:
                 raise
             if not self._can_retry:
                 with nullcontext() if self._is_sent else self._route.last_attempt():
@@ -188,13 +193,11 @@ class RoutedCall(Generic[T]):
             self._tried = self._tried[:-1]
             return
         self._response = response
-        self.is_done = not (is_missing_data_error(response) and self._has_alternative)
+        self.is_done = not (is_turned_away(response) and self._has_alternative)
 
     def result(self) -> T:
         """Return the call's result or raise its `PeernodeError`. Call after the last `attempt` block."""
         response = self._response
-        if is_behind_error(response):  # Report the missing writes once, then continue from this node's state.
-            self._route.session.reset_to(response.details["token"])
         if isinstance(response, PeernodeError):
             raise response
         return self._request.parse_result(response)
@@ -218,12 +221,8 @@ def is_token_unsupported(response: object) -> bool:
     )
 
 
-def is_missing_data_error(response: object) -> bool:
-    """Return whether a node rejected the request because it lacks data that another node may have."""
-    is_from_witness = isinstance(response, PeernodeError) and "witness" in response.details
-    return is_behind_error(response) or is_unsynced_error(response) or is_from_witness
-
-
-def is_behind_error(response: object) -> bool:
-    """Return whether a node rejected the request because it lacks writes that the client has observed."""
-    return isinstance(response, PeernodeError) and BEHIND in response.details
+def is_turned_away(response: object) -> bool:
+    """Return whether a node has not executed a request that another may: it lacks data, or is stopping."""
+    if not isinstance(response, PeernodeError) or SESSION_RESET in response.details:
+        return False
+    return not response.details.keys().isdisjoint((BEHIND, UNSENT, "witness")) or is_unsynced_error(response)

@@ -6,7 +6,6 @@ only its own calls.
 
 from __future__ import annotations
 
-import threading
 from abc import ABC, abstractmethod
 from collections.abc import Collection, Hashable, Iterable, Mapping
 from contextlib import AbstractAsyncContextManager, AbstractContextManager
@@ -14,6 +13,7 @@ from typing import Generic, TypeVar
 
 from ..client.errors import PeernodeError
 from ..client.transport.fork_safety import PerProcess
+from ..system.signal_safe_lock import SignalSafeLock
 
 N = TypeVar("N", bound=Hashable)
 
@@ -49,7 +49,7 @@ class Balancer(ABC, Generic[N]):
     """The base class of load balancers: a set of weighted nodes, which may be added and removed at any time."""
 
     def __init__(self, nodes: Mapping[N, float] | Iterable[N] = ()) -> None:
-        self._lock = PerProcess(threading.RLock)
+        self._lock = PerProcess(SignalSafeLock)
         self._weights: dict[N, float] = {}
         self._calls: PerProcess[dict[object, N]] = PerProcess(dict)
         for node in nodes:

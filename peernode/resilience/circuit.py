@@ -14,7 +14,6 @@ from __future__ import annotations
 import functools
 import inspect
 import sys
-import threading
 import time
 from collections.abc import AsyncGenerator, Callable, Generator, Iterator
 from contextlib import aclosing
@@ -25,6 +24,7 @@ from typing import Any, Literal, ParamSpec, Self, TypeVar
 from ..client.calls.requests import Duration, seconds
 from ..client.errors import PeernodeError
 from ..client.transport.fork_safety import PerProcess
+from ..system.signal_safe_lock import SignalSafeLock
 
 P = ParamSpec("P")
 R = TypeVar("R")
@@ -123,7 +123,7 @@ class OpenBlocks:
     """
 
     def __init__(self) -> None:
-        self.lock = threading.RLock()
+        self.lock = SignalSafeLock()
         self._open: dict[FrameType | None, list[GuardedBlock]] = {}
 
     def enter(self, generation: int, frame: FrameType) -> None:

@@ -1,19 +1,20 @@
 """The client side of MessagePack-RPC, without I/O: encodes requests and matches responses by message id.
 
-A response is dropped if no caller is waiting for it any more.
+A response is dropped if no caller is waiting for it any more, and so is a request whose turn to be sent has not come.
 """
 
 from __future__ import annotations
 
-from collections import deque
-from collections.abc import Iterable, MutableSequence
+from collections import OrderedDict, deque
+from collections.abc import Iterable, MutableSequence, Sized
 from typing import TYPE_CHECKING, Any
 
 import msgpack
 
+from ...method_table import METHOD_TABLE
 from ..answers import Notice
-from ..errors import PeernodeError, error_from_response
-from ..limits import REQUEST_BYTES_MAX, VALUE_BYTES_MAX
+from ..errors import PeernodeError, connection_error, error_from_response
+from ..limits import LIST_ELEMENTS_MAX, REQUEST_BYTES_MAX, REQUEST_VALUES_MAX, VALUE_BYTES_MAX
 from ..session_token import CausalSession, SessionTracker
 
 if TYPE_CHECKING:
@@ -27,6 +28,12 @@ one connection per thread.
 REQUEST = 0
 RESPONSE = 1
 NOTIFICATION = 2
+
+SCALAR_TYPES = frozenset((str, bytes, int, bool, float))
+READS = {name for name, spec in METHOD_TABLE.items() if spec.is_read_only or spec.handles_chunk} | {
+    "cache.get"
+}
+"""The methods that replace no value, however late they are executed. Their responses can be large."""
 
 
 class RpcClientState:
@@ -43,6 +50,12 @@ class RpcClientState:
         if near is not None:
             near.on_connect()
         self.unsent = bytearray()
+        """The bytes to send next. Call `refill` when they are gone."""
+        self._backlog: OrderedDict[int, bytes] = OrderedDict()
+        """The encoded requests that follow `unsent`, by message id. They can still be withdrawn."""
+        self.backlog_bytes = 0
+        self.abandoned: dict[int, str] = {}
+        """The method of each request that is neither awaited, answered nor withdrawn, by message id."""
         self.responses: dict[int, Any] = {}
         self._pending: dict[int, str] = {}
         """The method of each request that awaits its response, by message id."""
@@ -58,10 +71,10 @@ class RpcClientState:
         )
 
     def queue(self, method: str, params: dict[str, Any], msgids: MutableSequence[int] | None = None) -> int:
-        """Encode a request into `unsent`, omitting parameters that are None, and return its message id.
+        """Encode a request for sending, omitting parameters that are None, and return its message id.
 
-        The id is also appended to `msgids`. Raises `PeernodeError` if the request cannot be encoded or exceeds the
-        daemon's size limit, at which the daemon would close the connection and fail all other calls on it.
+        The id is also appended to `msgids`. Raises `PeernodeError` if the request cannot be encoded, or if the daemon
+        could not decode it, and would close the connection and fail all other calls on it.
         """
         msgid = self.last_msgid = self.last_msgid + 1
         sent_params = {name: value for name, value in params.items() if value is not None}
@@ -78,22 +91,61 @@ class RpcClientState:
             ) from None
         except UnicodeEncodeError:
             raise PeernodeError(f"{method}: a name is not valid UTF-8", code="invalid") from None
-        if len(request) <= BUFFER_BYTES:  # a packer never shrinks its buffer
+        if (size := len(request)) <= BUFFER_BYTES:  # a packer never shrinks its buffer
             self._packer = packer
-        elif len(request) > REQUEST_BYTES_MAX:
-            text = f"the request has {len(request)} bytes; the limit is {REQUEST_BYTES_MAX}"
+        elif size > REQUEST_BYTES_MAX:
+            text = f"the request has {size} bytes; the limit is {REQUEST_BYTES_MAX}"
             raise PeernodeError(
                 text, code="too_large", hint=f"a value may have at most {VALUE_BYTES_MAX} bytes"
             )
+        if not SCALAR_TYPES.issuperset(map(type, sent_params.values())):
+            check_decodable(method, request)
         if self._near is not None:
             self._near.on_request(msgid, sent_params)
         if method == "txn.commit":
             self._commits[msgid] = sent_params.get("request_id")
+        is_behind = self._backlog or (self.unsent and len(self.unsent) + size > BUFFER_BYTES)
         if msgids is not None:
             msgids += (msgid,)  # `append` is a call, after which a signal handler may raise
         self._pending[msgid] = method
-        self.unsent += request
+        if is_behind:
+            self._backlog[msgid] = request
+            self.backlog_bytes += size
+        else:
+            self.unsent += request
         return msgid
+
+    def refill(self) -> bool:
+        """Move requests from the backlog into `unsent`, and return whether there is anything to send."""
+        backlog = self._backlog
+        while backlog and len(self.unsent) < BUFFER_BYTES:
+            msgid = next(iter(backlog))
+            self.backlog_bytes -= len(backlog[msgid])
+            self.unsent += backlog[msgid]
+            del backlog[msgid]  # not `pop`: a signal handler may raise after a call
+        return bool(self.unsent)
+
+    @property
+    def has_unsent(self) -> bool:
+        return bool(self.unsent or self._backlog)
+
+    @property
+    def strands_write(self) -> bool:
+        """Whether an abandoned write could be held up until the next call, and then replace a newer value.
+
+        Only a caller that waits sends and receives. Without one, a write stays behind if it is not completely sent,
+        or if the daemon stops reading because of the unread responses to earlier reads. Closing the connection
+        prevents that, because the daemon drops what a closed connection has left unread.
+        """
+        if self._pending:
+            return False
+        is_held_up = bool(self.unsent)
+        for _, method in sorted(self.abandoned.items()):
+            if method in READS:
+                is_held_up = True
+            elif is_held_up:
+                return True
+        return False
 
     @property
     def is_idle(self) -> bool:
@@ -116,10 +168,24 @@ class RpcClientState:
         return self.responses.pop(msgid)
 
     def discard(self, msgids: Iterable[int]) -> None:
-        """Discard the responses to the requests `msgids`, including responses that arrive later."""
+        """Give up on the requests `msgids`: withdraw those in the backlog, and drop the responses to the others."""
         for msgid in msgids:
+            if msgid in self._backlog:
+                self._withdraw(msgid)
+            elif msgid in self.responses:
+                del self.responses[msgid]
+            elif msgid in self._pending:
+                self.abandoned[msgid] = self._pending[msgid]
             self._pending.pop(msgid, None)
-            self.responses.pop(msgid, None)
+
+    def _withdraw(self, msgid: int) -> None:
+        self.backlog_bytes -= len(self._backlog[msgid])
+        del self._backlog[msgid]
+        self._commits.pop(msgid, None)
+        if self._near is not None:
+            self._near.on_withdrawn(msgid)
+        if self._session_tracker is not None:
+            self._session_tracker.on_response(msgid, None)
 
     def feed(self, chunk: bytes) -> deque[Notice]:
         """Decode received bytes, store the responses, and return the notifications. Raises as `process` does."""
@@ -140,7 +206,7 @@ class RpcClientState:
             match messages[0]:
                 case [1, msgid, error, result] if type(msgid) is int:
                     if msgid == 0 and isinstance(error, dict):
-                        raise error_from_response(error)
+                        raise connection_error(error)
                     if self._near is not None:
                         self._near.on_response(msgid, error, result)
                     if self._session_tracker is not None:
@@ -151,6 +217,8 @@ class RpcClientState:
                         self.responses[msgid] = (
                             error_from_response(error) if isinstance(error, dict) else result
                         )
+                    else:
+                        self.abandoned.pop(msgid, None)
                 case [2, "kv.stale", [dict(params)]] if self._near is not None:
                     self._near.invalidate(params)
                 case [2, str(method), [dict(params)]]:
@@ -158,3 +226,20 @@ class RpcClientState:
                         self._session_tracker.on_notification(params)
                     notices += (Notice(method, params),)
             del messages[0]
+
+
+def check_decodable(method: str, request: bytes) -> None:
+    """Raise `PeernodeError` if a request has more elements than the daemon decodes, or a map key that is no name."""
+    sizes: list[int] = []
+
+    def note_size(container: Sized) -> None:
+        sizes.append(len(container))
+
+    try:
+        msgpack.unpackb(request, list_hook=note_size, object_hook=note_size, strict_map_key=True)
+    except ValueError:
+        raise PeernodeError(f"{method}: the keys of a map must be text", code="invalid") from None
+    for count, limit in ((max(sizes), LIST_ELEMENTS_MAX), (sum(sizes), REQUEST_VALUES_MAX)):
+        if count > limit:
+            text = f"{method}: the request has {count} elements; the limit is {limit}"
+            raise PeernodeError(text, code="too_large", hint="split it into several requests")

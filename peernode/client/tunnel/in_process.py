@@ -15,10 +15,11 @@ from collections.abc import Awaitable, Callable
 from concurrent.futures import Future, ThreadPoolExecutor, wait
 from functools import partial
 from pathlib import Path
-from threading import TIMEOUT_MAX, RLock
+from threading import TIMEOUT_MAX
 
 import trio
 
+from ...system.signal_safe_lock import SignalSafeLock
 from ...system.unix_listener import open_listener
 from ..errors import NoDaemon
 from ..transport import fork_safety
@@ -39,7 +40,7 @@ Entries are never removed, because subscriptions may outlive their client.
 """
 REDEMPTIONS: PerProcess[dict[str, Future[Credential]]] = PerProcess(dict)
 """The latest attempt of lazy clients to redeem each ticket. `REDEMPTION_LOCK` guards it."""
-REDEMPTION_LOCK = PerProcess(RLock)
+REDEMPTION_LOCK = PerProcess(SignalSafeLock)
 TASK_STARTERS: dict[ProcessId, Callable[[TunnelTask], None]] = {}
 """For each process, a thread-safe function that starts a task in its tunnel thread."""
 

@@ -347,7 +347,7 @@ class SqliteFailover:
         try:
             with (
                 watchdog_for(process_tree) as watchdog,
-                auto_renew(self._node.path, self._node.timeout_s, lease),
+                auto_renew(lambda: self._node.path, self._node.timeout_s, lease),
             ):
                 self._bridge.state.delay_stop(self._stop_warning)
                 self._bridge.state.send()
