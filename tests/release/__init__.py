@@ -8,11 +8,14 @@ VERSIONS = {
     "ab6a6e6": "0.4.0",
     "fc707a0": "0.5.0",
     "8e71333": "0.6.0",
+    "82164ba": "1.0.0",
 }
 """The version that each released commit reports."""
 
-COMMITS = SCHEMA_3, SCHEMA_4, SCHEMA_5, SCHEMA_6, SCHEMA_7, PROTOCOL_8, PROTOCOL_9 = tuple(VERSIONS)
-"""The released commits, oldest first. Each is named after the schema that it added, or else after its protocol."""
+COMMITS = SCHEMA_3, SCHEMA_4, SCHEMA_5, SCHEMA_6, SCHEMA_7, PROTOCOL_8, PROTOCOL_9, VERSION_1_0 = tuple(
+    VERSIONS
+)
+"""The released commits, oldest first. Each is named after the schema or protocol that it added, or its version."""
 
 NEWEST = COMMITS[-1]
 

@@ -41,6 +41,7 @@ WITHOUT_RECORDED_RESULT = {
     "reply": "prints only messages",
     "sql keep": "prints only messages",
     "sql sync": "prints only messages",
+    "bridge.lost": "returns an empty map",
     "cluster.leave": "returns an empty map",
 }
 

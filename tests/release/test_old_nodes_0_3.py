@@ -1,4 +1,4 @@
-"""The current code opens the shards, users, blobs and journal of 0.3 to 0.6, and shares them with nodes of 0.3."""
+"""The current code opens the shards, users, blobs and journal of 0.3 to 1.0, and shares them with nodes of 0.3."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from ..e2e.harness.daemons import Daemon, Daemons
 from ..e2e.harness.journal import KEEPS_JOURNAL, journal_bytes
 from ..e2e.harness.patched_daemon import patched
 from ..waiting import wait_until
-from . import PROTOCOL_8, PROTOCOL_9, SCHEMA_6, SCHEMA_7
+from . import PROTOCOL_8, PROTOCOL_9, SCHEMA_6, SCHEMA_7, VERSION_1_0
 from .released import released, released_code
 from .scanning import scan_all
 
@@ -31,8 +31,8 @@ KEYS = [b"key/%d" % number for number in range(40)]
 @pytest.mark.parametrize(
     "commit",
     [
-        *(pytest.param(it, marks=pytest.mark.long) for it in (SCHEMA_6, SCHEMA_7, PROTOCOL_8)),
-        PROTOCOL_9,
+        *(pytest.param(it, marks=pytest.mark.long) for it in (SCHEMA_6, SCHEMA_7, PROTOCOL_8, PROTOCOL_9)),
+        VERSION_1_0,
     ],
 )
 def test_killed_data_dir_is_opened_without_loss(

@@ -2,6 +2,7 @@
 
 They run in a checkout of the released commit in which only `bin` and `.venv` are current. A test therefore imports
 the released modules, regardless of later renames, but the processes that it starts run the current code.
+The tests of the Python clients are the exception: they import the current modules too.
 """
 
 from __future__ import annotations
@@ -14,7 +15,18 @@ from pathlib import Path
 import pytest
 
 from ..e2e.harness.old_releases import ROOT, NoHistory, extract_commit, skip
-from . import BEFORE_0_3, PROTOCOL_8, PROTOCOL_9, SCHEMA_3, SCHEMA_4, SCHEMA_5, SCHEMA_6, SCHEMA_7
+from . import (
+    BEFORE_0_3,
+    NEWEST,
+    PROTOCOL_8,
+    PROTOCOL_9,
+    SCHEMA_3,
+    SCHEMA_4,
+    SCHEMA_5,
+    SCHEMA_6,
+    SCHEMA_7,
+    VERSION_1_0,
+)
 from .differences import TESTS, WORDING
 from .released import release_cases
 
@@ -26,7 +38,7 @@ PYTEST_ARGUMENTS = {
     **dict.fromkeys((SCHEMA_3, SCHEMA_4), (OLD_README_TESTS, *OLD_COMMAND_TESTS)),
     SCHEMA_5: (f"{OLD_README_TESTS}::test_quick_start",),  # its other tests quote messages that were reworded
     **dict.fromkeys(
-        (SCHEMA_6, SCHEMA_7, PROTOCOL_8, PROTOCOL_9),
+        (SCHEMA_6, SCHEMA_7, PROTOCOL_8, PROTOCOL_9, VERSION_1_0),
         (
             "--fresh-interpreters",  # the released fork server imports private modules of the current code
             "tests/e2e/docs/test_readme.py",
@@ -52,18 +64,30 @@ DEADLINE_S = 60.0
 def released(tmp_path_factory: pytest.TempPathFactory, request: pytest.FixtureRequest) -> Path:
     """Return a checkout of a released commit, named after it, that uses the current `bin` and `.venv`."""
     directory = tmp_path_factory.mktemp(request.param, numbered=False)
-    try:
-        extract_commit(request.param, directory)
-    except NoHistory as missing:
-        skip(missing)
-    (directory / "bin").rename(directory / "bin-of-then")
-    for name in ("bin", ".venv"):
-        (directory / name).symlink_to(ROOT / name)
+    check_out(request.param, directory, current=("bin", ".venv"))
     reword(directory)
     if request.param in BEFORE_0_3:
         tests = directory / OLD_README_TESTS
         tests.write_text(re.sub(r"(?m)^DEADLINE_S = .*", f"DEADLINE_S = {DEADLINE_S}", tests.read_text()))
     return directory
+
+
+def check_out(commit: str, directory: Path, current: tuple[str, ...]) -> None:
+    """Extract a commit, with links to today's directories in place of those that `current` names."""
+    try:
+        extract_commit(commit, directory, ".", *(f":!{name}" for name in current))
+    except NoHistory as missing:
+        skip(missing)
+    for name in current:
+        (directory / name).symlink_to(ROOT / name)
+
+
+def replay(commit: str, directory: Path, *arguments: str) -> None:
+    """Run pytest in the checkout of a release, without the tests that differences.py lists, and expect success."""
+    left_out = [f"--deselect={test}" for test in TESTS.get(commit, ())]
+    command = [sys.executable, "-P", "-m", "pytest", "-q", "-p", "no:cacheprovider", *arguments, *left_out]
+    done = subprocess.run(command, cwd=directory, capture_output=True, text=True, check=False)
+    assert done.returncode == 0, f"{done.stdout}{done.stderr}"
 
 
 def reword(directory: Path) -> None:
@@ -81,16 +105,15 @@ def reword(directory: Path) -> None:
 @pytest.mark.timeout(900)
 def test_old_tests_pass_on_todays_code(released: Path) -> None:
     """A release's tests pass on the current code. List intended differences in differences.py, with a reason."""
-    left_out = [f"--deselect={test}" for test in TESTS.get(released.name, ())]
-    command = [sys.executable, "-P", "-m", "pytest", "-q", "-p", "no:cacheprovider"]
-    done = subprocess.run(
-        [*command, *PYTEST_ARGUMENTS[released.name], *left_out],
-        cwd=released,
-        capture_output=True,
-        text=True,
-        check=False,
-    )
-    assert done.returncode == 0, f"{done.stdout}{done.stderr}"
+    replay(released.name, released, *PYTEST_ARGUMENTS[released.name])
+
+
+@pytest.mark.long
+@pytest.mark.timeout(1800)
+def test_old_tests_of_the_python_clients_pass_on_todays_clients(tmp_path: Path) -> None:
+    """The newest release's tests of its clients pass if they import the current package."""
+    check_out(NEWEST, tmp_path, current=("bin", ".venv", "peernode", "protocol"))
+    replay(NEWEST, tmp_path, "tests/e2e/client")
 
 
 def test_released_tests_start_the_current_code(released: Path) -> None:

@@ -1,4 +1,4 @@
-"""Voters of the newest release and of today's code commit together, on disks that make the latter announce early."""
+"""Voters of a release and of today's code commit together, on disks that make voters since 1.0 announce early."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from peernode.client import PeernodeError
 from ..e2e.harness.daemons import Daemon, Daemons, cut
 from ..e2e.harness.system_calls import SLOW_DISK
 from ..waiting import wait_until
-from . import NEWEST
+from . import NEWEST, PROTOCOL_9
 from .released import released, released_code
 
 pytestmark = [
@@ -47,10 +47,13 @@ def stored_value(daemon: Daemon, level: str) -> int | None:
     return None
 
 
+@pytest.mark.parametrize("commit", [pytest.param(PROTOCOL_9, marks=pytest.mark.long), NEWEST])
 @pytest.mark.parametrize("old", [{"a"}, {"a", "b"}], ids=["one old voter", "two old voters"])
-def test_no_acknowledged_increment_is_lost(daemons: Daemons, tmp_path_factory, old: set[str]) -> None:
+def test_no_acknowledged_increment_is_lost(
+    daemons: Daemons, tmp_path_factory, old: set[str], commit: str
+) -> None:
     """An old and a new voter are each killed and cut off, while clients increment one key through all three."""
-    code, voters = released_code(NEWEST, tmp_path_factory), [daemons(name) for name in "abc"]
+    code, voters = released_code(commit, tmp_path_factory), [daemons(name) for name in "abc"]
     acknowledged: list[int] = []
 
     def start(daemon: Daemon, *options: str) -> None:
