@@ -78,14 +78,17 @@ def combine_scores(
 
     names = set(combine([by_key[key] for key in (keys[0], *dict.fromkeys(keys[1:]))]))
     scores: dict[bytes, float] = {}
-    for key, weight in zip(keys, weights, strict=True):
+    # Redis begins with the smallest set. The order affects rounding, and sums of opposite infinities.
+    for key, weight in sorted(zip(keys, weights, strict=True), key=lambda operand: len(by_key[operand[0]])):
         for member in iter_with_budget(session, by_key[key].values()):
             if member.name in names:
-                weighted = nan_to_zero(float(member.value or 1) * weight)
-                accumulated = scores.get(member.name)
-                scores[member.name] = (
-                    weighted if accumulated is None else nan_to_zero(aggregate(accumulated, weighted))
-                )
+                score = float(member.value or 1) * weight
+                if member.name in scores:
+                    # Infinity times 0 is NaN. In an intersection, it resets a sum, and MIN and MAX ignore it.
+                    score = aggregate(
+                        scores[member.name], score if combine is intersection else nan_to_zero(score)
+                    )
+                scores[member.name] = nan_to_zero(score)
     return CombinedScores(scores, with_scores, limit)
 
 

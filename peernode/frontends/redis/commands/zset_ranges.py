@@ -8,7 +8,7 @@ from operator import itemgetter
 from typing import Literal, NamedTuple
 
 from ..resp.encoder import SYNTAX_ERROR, CommandError
-from ..resp.numbers import parse_double, parse_int
+from ..resp.numbers import parse_int, round_to_double
 
 Ranked = Sequence[tuple[float, bytes]]
 """The (score, name) pairs of a sorted set, in ascending order."""
@@ -62,7 +62,7 @@ def parse_bounds(by: RangeKind, low: bytes, high: bytes) -> RankSelector:
 
 def parse_score_bound(text: bytes) -> tuple[float, bool]:
     """Parse a bound such as `(1.5` into (score, is exclusive). Raises `CommandError` if it is invalid."""
-    score = parse_double(text.removeprefix(b"(").lstrip() or b"0", "ERR min or max is not a float")
+    score = round_to_double(text.removeprefix(b"(").lstrip() or b"0", "ERR min or max is not a float")
     return score, text.startswith(b"(")
 
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 from decimal import Decimal
 from fractions import Fraction
-from math import copysign, isfinite, isnan
+from math import copysign, isinf, isnan
 
 from .encoder import NOT_FLOAT, NOT_INTEGER, CommandError
 from .parser import try_parse_int
@@ -86,10 +86,16 @@ def format_decimal(value: Fraction) -> bytes:
 
 
 def parse_double(text: bytes, error_message: str) -> float:
-    """Parse a float, such as a sorted set score. Raises `CommandError(wrong)` if it is invalid."""
-    if FLOAT.fullmatch(text) and isfinite(value := float(text)):
-        return value
-    if INFINITE.fullmatch(text):
+    """Parse a float, such as a sorted set score. Raises `CommandError` if it is malformed or out of range."""
+    value = round_to_double(text, error_message)
+    if (isinf(value) or value == 0) and Decimal(text.decode()) != value:
+        raise CommandError(error_message)
+    return value
+
+
+def round_to_double(text: bytes, error_message: str) -> float:
+    """Parse a float, which becomes infinite or 0 if it is out of range. Raises `CommandError` if it is malformed."""
+    if FLOAT.fullmatch(text) or INFINITE.fullmatch(text):
         return float(text)
     raise CommandError(error_message)
 
