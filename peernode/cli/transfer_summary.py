@@ -18,6 +18,9 @@ from .output import Output, printable
 LISTED_MAX = 10_000
 """The maximum number of skipped files or keys that are listed by name. Further ones are only counted."""
 
+PATH_BYTES_MAX, REASON_CHARS_MAX = 2048, 512
+"""Where a listed name and its reason are cut off. Both can quote megabytes of an invalid file."""
+
 PREVIEW_KEYS_MAX = 5
 """How many keys a dry run lists as a preview."""
 
@@ -66,7 +69,8 @@ class TransferSummary:
         self._skips += 1
         self._failures += skipped.is_failure
         if len(self._listed) < LISTED_MAX:
-            self._listed.append(skipped)
+            path, reason, is_failure = skipped
+            self._listed.append(Skipped(path[:PATH_BYTES_MAX], reason[:REASON_CHARS_MAX], is_failure))
 
     @contextmanager
     def printing_skipped(self, output: Output) -> Iterator[None]:

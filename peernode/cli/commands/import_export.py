@@ -25,7 +25,7 @@ from ..argument_parsers import encoded
 from ..blob_transfer import BlobLoader, KeyInterceptor, KeyspaceSaver
 from ..catch_up import catch_up, report_gaps, require_all
 from ..collection_paging import write_missing_parts, write_parts
-from ..formats.detect import FORMAT_DESCRIPTIONS, FORMATS, ImportRecord, ImportSource, open_source
+from ..formats.detect import FORMAT_DESCRIPTIONS, FORMATS, ImportSource, open_source
 from ..formats.directory import DirectoryWriter, Skipped, reason_of
 from ..formats.jsonl import (
     BlobChunk,
@@ -106,16 +106,16 @@ def import_keys(
     base64. A line that names a keyspace is written to that keyspace; --keyspace applies to all other lines.
     Keyspaces defined in a backup are created with their policy.
 
-    Other formats: exports from Consul (consul kv export) and etcd (etcdctl get --prefix "" -w json), .env files,
-    CSV tables with the columns key and value, and JSON objects, where {"db": {"host": "h"}} becomes the key
-    db/host. JSON and .env files are limited to 64 MiB. Use --dry-run to preview the import.
+    Other formats: exports from Consul (consul kv export) and etcd (etcdctl get --prefix "" -w json, or the v2 API),
+    .env files, CSV tables with the columns key and value, and JSON objects, where {"db": {"host": "h"}} becomes the
+    key db/host. JSON is limited to 64 MiB and two million values, and .env to 2 MiB. Preview with --dry-run.
 
     Each key is written atomically, and existing keys are overwritten. The import as a whole is not atomic: if it
     stops partway (exit code 4 or 5), run it again. If the daemon restarts within --timeout, the import resumes
     automatically.
 
     Exit code 0 means that everything was imported, except for skipped items. Exit code 1 means that a file was
-    unreadable or a line was invalid; the rest was imported.
+    unreadable or a line was invalid or too large; the rest was imported.
 
     \b
     peernode kv import ./config --prefix config/ --exclude '*.bak'
@@ -135,7 +135,7 @@ def import_keys(
             report.printing_skipped(context.output),
             progress(context.output, "importing", opened.length) as step,
         ):
-            items = importable_items(opened.records, encoded(prefix), report, step)
+            items = importable_items(opened, encoded(prefix), report, step)
             shards: dict[str | None, int] = {None: 1}
             for target_keyspace, group in groupby(items, lambda each: each[0] or keyspace):
                 if channel is None:
@@ -225,13 +225,14 @@ def write_group(item: FileItem) -> tuple[bytes, bool]:
 
 
 def importable_items(
-    records: Iterable[ImportRecord], prefix: bytes, report: TransferSummary, step: AdvanceProgress
+    source: ImportSource, prefix: bytes, report: TransferSummary, step: AdvanceProgress
 ) -> Iterator[tuple[str | None, FileItem]]:
     """Yield (keyspace, item) for each valid record, with `prefix` added to its key.
 
-    Records that are unreadable or exceed the daemon's limits are reported as skipped.
+    Records that are unreadable or exceed the daemon's limits are reported as skipped. That is a failure, except for
+    an oversized file of a directory.
     """
-    for name, size, content, keyspace in records:
+    for name, size, content, keyspace in source.records:
         step(size)
         if not isinstance(content, Skipped):
             item = content._replace(key=prefix + content.key)
@@ -239,7 +240,9 @@ def importable_items(
             if error is None:
                 yield keyspace, item
                 continue
-            content = Skipped(name, error.message, is_failure=error.code == "invalid")
+            content = Skipped(
+                name, error.message, is_failure=error.code == "invalid" or source.kind != "folder"
+            )
         report.skip(content)
 
 

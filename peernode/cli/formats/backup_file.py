@@ -26,7 +26,7 @@ import os
 import sys
 import zlib
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager
 from hashlib import sha256
 from io import BufferedWriter
 from pathlib import Path
@@ -171,11 +171,17 @@ def decompressed(file: BinaryIO) -> tuple[BinaryIO, Callable[[], object] | None]
     return stream, None if start is None else lambda: stream.seek(0 if is_gzip else start)
 
 
+class ForeignFile(Exception):
+    """The first line of a file shows that it is not JSON Lines."""
+
+
 class ChecksumReader:
     """Reads lines and computes the checksum of all but the last non-empty line, the backup's trailer.
 
     Lines are normalized to their original form before hashing, because editors, git and mail may change line
     endings, surrounding whitespace and the encoding without changing any key.
+
+    Raises `ForeignFile` at the first line of a file such as a disk image, whose end may be gigabytes away.
     """
 
     def __init__(self, file: BinaryIO) -> None:
@@ -186,6 +192,8 @@ class ChecksumReader:
     def readline(self, size: int, /) -> bytes:
         text = self._file.readline(size)
         if stripped := text.strip():
+            if not self.last_line and (len(text) == size or not stripped.startswith(b"{")):
+                raise ForeignFile
             self._digest.update(self.last_line)
             self.last_line = stripped + b"\n" * text.endswith(b"\n")
         return text
@@ -203,7 +211,7 @@ def has_valid_checksum(file: BinaryIO) -> bool:
         reader = ChecksumReader(file)
         while reader.readline(LINE_BYTES_MAX):
             pass
-    except READ_ERRORS:
+    except (*READ_ERRORS, ForeignFile):
         return False
     return reader.checksum().encode() in reader.last_line
 
@@ -252,6 +260,13 @@ def read_backup(
             else:
                 keys += record.metadata is None and not record.is_continuation
                 yield record
+    except ForeignFile:
+        raise corruption_error(
+            name,
+            1,
+            "invalid JSON: the file does not begin with a line that holds an object",
+            is_known_format=False,
+        ) from None
     except GZIP_ERRORS:
         raise corruption_error(
             name, line_number + 1, "the compressed file is truncated or damaged at this line"
@@ -268,11 +283,12 @@ def read_backup(
 
 def verify(name: str, file: BinaryIO, rewind: Callable[[], object], time_ms: Callable[[], float]) -> None:
     """Raise PeernodeError if a file is damaged, naming the first invalid line. The file is rewound afterwards."""
+    header: dict[str, Any] = {}
+    next(
+        read_backup(name, file, time_ms, header, skip=lambda _: None), None
+    )  # refuses another format at once
+    rewind()
     if not has_valid_checksum(file):
-        rewind()
-        header: dict[str, Any] = {}
-        with suppress(PeernodeError):
-            next(read_backup(name, file, time_ms, header), None)
         rewind()
         for _ in read_backup(name, file, time_ms, skip=None if header else lambda _: None):
             pass

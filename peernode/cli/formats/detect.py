@@ -11,24 +11,25 @@ import re
 import sys
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
-from io import BytesIO, TextIOWrapper
 from pathlib import Path
 from typing import BinaryIO, NamedTuple
 
 from ...client import NewItem, PeernodeError
-from .csv_table import parse_header, read_table
+from .csv_table import ROWS_ABOVE_MAX, TableRow, parse_header, read_table
 from .directory import Skipped, read_directory, walk_paths
-from .dotenv import read_env
-from .json_documents import JQ_CONVERSIONS, detect_kind, extract_items
+from .dotenv import ENV_BYTES_MAX, read_env
+from .json_documents import JQ_CONVERSIONS, KEY_FIELDS, detect_kind, extract_items, without_repeats
 from .jsonl import (
-    ITEM_FIELDS,
-    METADATA_FIELDS,
+    BlobVerifier,
     FileItem,
     ParsedLine,
+    is_backup_metadata,
     is_definition,
+    parse_line,
     read_lines,
+    wall_ms,
 )
-from .text_decoding import DocumentTooLarge, TextInput, parse_document, parse_json, to_json_text
+from .text_decoding import DocumentTooLarge, TextInput, parse_json, to_json_text
 
 FORMAT_DESCRIPTIONS = {
     "folder": "a directory",
@@ -129,26 +130,26 @@ def open_file(name: str, file: BinaryIO, explicit_kind: str | None) -> ImportSou
     notes: list[str] = []
     if kind == "jsonl":
         definitions: list[ParsedLine] = []
-        records = from_lines(name, opened.utf8_stream(), notes, definitions)
+        records = from_lines(f"{name}:", read_lines(opened.utf8_stream()), notes, definitions)
         return ImportSource(kind, until_error(name, records), notes, definitions=definitions)
-    if kind == "csv":
-        return ImportSource(kind, until_error(name, from_table(name, opened.text_stream(), notes)), notes)
     try:
+        if kind == "csv":
+            rows = read_table(opened.text_stream(), notes)
+            return ImportSource(kind, until_error(name, from_table(name, rows)), notes)
         if kind == "env":
-            return ImportSource(kind, from_items(read_env(opened.read_all())), notes)
-        document = parse_document(opened.read_all())
+            return ImportSource(kind, from_items(read_env(opened.read_all(ENV_BYTES_MAX))), notes)
+        document = opened.read_document()
         kind = detect_kind(document) if kind == "document" else kind
         if kind == "items" and isinstance(document, list):
-            lines = BytesIO("\n".join(map(to_json_text, document)).encode(errors="surrogatepass"))
-            return ImportSource(kind, from_lines(name, lines, notes, []), notes)
+            records = from_lines("entry ", parse_entries(document), notes, [])
+            return ImportSource(kind, until_error(name, records), notes)
         items, notes = extract_items(document, kind)
-        return ImportSource(kind, until_error(name, from_items(items)), notes)
+        return ImportSource(kind, until_error(name, from_items(without_repeats(items))), notes)
     except RecursionError:
         raise PeernodeError(f"{name}: {TOO_DEEP}", code="invalid") from None
     except ValueError as error:
-        hint = (
-            too_large_hint(opened.head) if isinstance(error, DocumentTooLarge) else EXPORT_HINTS.get(kind, "")
-        )
+        is_large_json = isinstance(error, DocumentTooLarge) and kind != "env"
+        hint = too_large_hint(opened.head) if is_large_json else EXPORT_HINTS.get(kind, "")
         raise PeernodeError(f"{name}: {error}", code="invalid", hint=hint) from None
 
 
@@ -167,7 +168,7 @@ def detect_format(name: str, head: str) -> str:
         return "jsonl"
     if lines[0][:1] in ("[", "{") or suffix == ".json":
         return "document"
-    return "csv" if parse_header(lines[0]) is not None else ""
+    return "csv" if any(map(parse_header, lines[:ROWS_ABOVE_MAX])) else ""
 
 
 def looks_like_jsonl(lines: list[str], suffix: str) -> bool:
@@ -183,7 +184,8 @@ def looks_like_jsonl(lines: list[str], suffix: str) -> bool:
     if not isinstance(first, dict):
         return False
     has_next = len(lines) > 1 and lines[1].lstrip().startswith("{")
-    return has_next or (suffix != ".json" and not (ITEM_FIELDS | METADATA_FIELDS).isdisjoint(first))
+    is_item = not first.keys().isdisjoint((*KEY_FIELDS, "value", "value_b64"))
+    return has_next or (suffix != ".json" and (is_item or is_backup_metadata(first)))
 
 
 def too_large_hint(head: str) -> str:
@@ -210,22 +212,33 @@ def from_items(items: Iterator[NewItem | Skipped]) -> Iterator[ImportRecord]:
         yield ImportRecord(item.key if isinstance(item, NewItem) else item.path, 1, item)
 
 
+def parse_entries(entries: list[object]) -> Iterator[ParsedLine]:
+    """Parse the entries of a JSON list as if they were JSON Lines."""
+    blobs = BlobVerifier()
+    for number, entry in enumerate(entries, 1):
+        yield blobs.check(parse_line(number, to_json_text(entry).encode(errors="surrogatepass"), wall_ms))
+
+
 def from_lines(
-    name: str, file: BinaryIO, notes: list[str], definitions: list[ParsedLine]
+    label: str, lines: Iterator[ParsedLine], notes: list[str], definitions: list[ParsedLine]
 ) -> Iterator[ImportRecord]:
-    for line in read_lines(file):
-        if line.metadata is not None:
+    """Yield a record for each line, which is named by `label` and its number, and collect a backup's definitions."""
+    for line in lines:
+        location = os.fsencode(f"{label}{line.number}")
+        if line.metadata is None:
+            content = line.item or Skipped(location, line.reason, is_failure=not line.is_expired)
+            yield ImportRecord(location, line.size, content, line.keyspace)
+        elif is_backup_metadata(line.metadata):
             notes += [] if BACKUP_NOTE in notes else [BACKUP_NOTE]
             definitions += [line] * is_definition(line.metadata)
-            continue
-        location = line_location(name, line.number)
-        content = line.item or Skipped(location, line.reason, is_failure=not line.is_expired)
-        yield ImportRecord(location, line.size, content, line.keyspace)
+        else:
+            reason = "the line has no key, and is not a valid line of a backup"
+            yield ImportRecord(location, line.size, Skipped(location, reason, is_failure=True))
 
 
-def from_table(name: str, text: TextIOWrapper, notes: list[str]) -> Iterator[ImportRecord]:
-    for number, size, content in read_table(text, notes):
-        location = line_location(name, number)
+def from_table(name: str, rows: Iterator[TableRow]) -> Iterator[ImportRecord]:
+    for number, size, content in rows:
+        location = os.fsencode(f"{name}:{number}")
         yield ImportRecord(
             location, size, content._replace(path=location) if isinstance(content, Skipped) else content
         )
@@ -244,7 +257,3 @@ def until_error(name: str, records: Iterator[ImportRecord]) -> Iterator[ImportRe
             else str(error)
         )
         yield ImportRecord(b"", 0, Skipped(os.fsencode(name), reason, is_failure=True))
-
-
-def line_location(name: str, line: int) -> bytes:
-    return os.fsencode(f"{name}:{line}")

@@ -6,11 +6,12 @@ The names of nested objects are joined with `/`, like the components of a path.
 from __future__ import annotations
 
 from base64 import b64decode
-from binascii import Error
 from collections.abc import Iterator
+from hashlib import sha256
 from typing import Any
 
 from ...client import NewItem
+from ...client.limits import KEY_BYTES_MAX
 from .directory import Skipped
 from .text_decoding import to_json_text
 
@@ -19,6 +20,9 @@ JQ_CONVERSIONS = {
     "etcd": "jq -c '.kvs[] | {key_b64: .key, value_b64: (.value // \"\")}'",
 }
 """The jq commands that convert an export to JSON Lines, suggested if it is too large to parse in memory."""
+ETCD_RANGE_FIELDS = {"header", "kvs", "more", "count"}
+KEY_FIELDS = {"key", "key_b64"}
+VALUE_FIELDS = {"value", "value_b64", "members"}
 
 ParsedItems = Iterator[NewItem | Skipped]
 
@@ -26,18 +30,50 @@ ParsedItems = Iterator[NewItem | Skipped]
 def detect_kind(document: object) -> str:
     """Classify a JSON document as "etcd", "consul", "items" or "json". Raises ValueError if unclear."""
     match document:
-        case {"kvs": [{"key": _, "mod_revision": _}, *_]} | {"header": {"revision": _}}:
+        case (
+            {"kvs": [{"key": _, "mod_revision": _}, *_]}
+            | {"action": _, "node": {"key": _} | {"dir": True}}
+            | {"header": {"cluster_id": _, "member_id": _}}
+            | {"errorCode": _, "message": _, "index": _}
+        ):
+            return "etcd"
+        case {"header": {"revision": _}, **rest} if rest.keys() <= ETCD_RANGE_FIELDS:
             return "etcd"
         case [dict() as first, *_]:
             return "consul" if "flags" in lowercase_keys(first) else "items"
         case []:
             return "items"
-        case {"key": _, "value": _}:
+        case dict() if is_record(document, KEY_FIELDS):
             text = "the input is ambiguous: it could be one key-value record, or two settings named key and value"
             raise ValueError(f"{text}; specify --format jsonl or --format json")
+        case dict() if path := find_records(document, KEY_FIELDS | {"name"}):
+            text = f"the input is ambiguous: {'/'.join(path)[:100]!r} could be a list of key-value records"
+            raise ValueError(
+                f"{text}; extract them with jq, or specify --format json to store it as one value"
+            )
         case dict():
             return "json"
     raise ValueError("the JSON is neither an object nor a list of objects")
+
+
+def is_record(value: object, key_fields: set[str]) -> bool:
+    """Return whether `value` is an object with a field for a key and one for a value."""
+    names = map(str.lower, value) if isinstance(value, dict) else ()
+    found = (key_fields | VALUE_FIELDS).intersection(names)
+    return bool(found & key_fields and found & VALUE_FIELDS)
+
+
+def find_records(document: dict[str, object], key_fields: set[str]) -> list[str]:
+    """Return the path of a list of records, such as an API wraps in its response, or an empty list.
+
+    In nested objects only `KEY_FIELDS` count, because settings often have lists of names and values.
+    """
+    for name, value in document.items():
+        if isinstance(value, list) and any(is_record(row, key_fields) for row in value):
+            return [name]
+        if isinstance(value, dict) and (path := find_records(value, KEY_FIELDS)):
+            return [name, *path]
+    return []
 
 
 def extract_items(document: object, kind: str) -> tuple[ParsedItems, list[str]]:
@@ -48,26 +84,59 @@ def extract_items(document: object, kind: str) -> tuple[ParsedItems, list[str]]:
     match kind, document:
         case "json", dict():
             return flatten_settings(document), []
+        case "etcd", {"node": dict() as node}:
+            return flatten_etcd_node(node), []
         case "etcd", {"kvs": [*rows], **rest}:
-            if rows and not any("value" in row for row in rows if isinstance(row, dict)):
-                raise ValueError(
-                    "the export has no values, so importing it would overwrite keys with empty values; "
-                    "export again without --keys-only"
-                )
-            leased = sum("lease" in row for row in rows if isinstance(row, dict))
-            notes = [f"leases are not imported; leased keys that will not expire: {leased}"] if leased else []
-            return decode_rows(rows), notes + [
-                "etcd has more keys than this export contains; check the --limit option of etcdctl"
-            ] * ("more" in rest)
-        case "etcd", {"header": _}:  # an empty range has no kvs
+            return read_etcd_range(rows, has_more=bool(rest.get("more")))
+        case "etcd", {"header": _, "count": count} if count != "0":
+            raise ValueError("the export has no keys; export again without --count-only")
+        case "etcd", {"header": _, **rest} if rest.keys() <= ETCD_RANGE_FIELDS:  # an empty range has no kvs
             return iter(()), []
+        case "etcd", dict():
+            raise ValueError("the input is not a list of keys from etcd, but an error or another response")
         case "consul", [*rows]:
-            rows = [lowercase_keys(row) if isinstance(row, dict) else row for row in rows]
-            flagged = sum(row.get("flags") not in (None, "0") for row in rows if isinstance(row, dict))
-            return decode_rows(rows, has_plain_keys=True), [
-                f"Consul flags are not imported; keys that had flags: {flagged}"
-            ] if flagged else []
+            return read_consul_export(rows)
     raise ValueError(f"the input is not in the {kind} format")
+
+
+def without_repeats(items: ParsedItems) -> ParsedItems:
+    """Yield `items`, with a failure in place of each one that would overwrite an earlier one."""
+    digests = set()  # the keys of nested settings can be far larger than the file
+    for item in items:
+        if isinstance(item, Skipped):
+            yield item
+        elif (digest := sha256(item.key).digest()) in digests:
+            yield Skipped(item.key, "an earlier entry has the same key", is_failure=True)
+        else:
+            digests.add(digest)
+            yield item
+
+
+# Exports
+
+
+def read_etcd_range(rows: list[Any], *, has_more: bool) -> tuple[ParsedItems, list[str]]:
+    """Return the items and notes of a response of etcd's v3 API."""
+    if rows and not any("value" in row for row in rows if isinstance(row, dict)):
+        raise ValueError(
+            "the export has no values, so importing it would overwrite keys with empty values; "
+            "export again without --keys-only"
+        )
+    notes = []
+    if leased := sum(row.get("lease", "0") != "0" for row in rows if isinstance(row, dict)):
+        notes.append(f"leases are not imported; leased keys that will not expire: {leased}")
+    if has_more:
+        notes.append("etcd has more keys than this export contains; check the --limit option of etcdctl")
+    return decode_rows(rows), notes
+
+
+def read_consul_export(rows: list[Any]) -> tuple[ParsedItems, list[str]]:
+    """Return the items and notes of a Consul export. Among rows with flags, one without is of another format."""
+    rows = [lowercase_keys(row) if isinstance(row, dict) else {} for row in rows]
+    flags = [row["flags"] for row in rows if "flags" in row]
+    flagged = sum(flag not in (None, "0") for flag in flags)
+    notes = [f"Consul flags are not imported; keys that had flags: {flagged}"] if flagged else []
+    return decode_rows(rows, required=("value", "flags") if flags else ("value",), has_plain_keys=True), notes
 
 
 def lowercase_keys(row: dict[str, Any]) -> dict[str, Any]:
@@ -75,44 +144,83 @@ def lowercase_keys(row: dict[str, Any]) -> dict[str, Any]:
     return {name.lower(): field for name, field in row.items()}
 
 
-def decode_rows(rows: object, *, has_plain_keys: bool = False) -> ParsedItems:
+def decode_rows(
+    rows: list[Any], *, required: tuple[str, ...] = (), has_plain_keys: bool = False
+) -> ParsedItems:
     """Yield an item for each row of an etcd or Consul export.
 
-    Values are in base64, and so are keys unless `has_plain_keys` is set. A missing value is treated as empty.
+    Values are in base64, and so are keys unless `has_plain_keys` is set. A missing value is treated as empty, unless
+    it is among the `required` fields.
     """
-    for number, row in enumerate(rows if isinstance(rows, list) else [rows], 1):
+    for number, row in enumerate(rows, 1):
+        location = b"entry %d" % number
+        if missing := [name for name in required if name not in row]:
+            yield Skipped(location, f"it has no {missing[0]}, so it is not from this export", is_failure=True)
+            continue
         try:
-            key, value = row["key"], row.get("value") or ""
+            key = string_bytes(row["key"])
+            value = b"" if row.get("value") is None else string_bytes(row["value"])
             yield NewItem(
-                key.encode() if has_plain_keys else b64decode(key, validate=True),
-                b64decode(value, validate=True),
+                key if has_plain_keys else b64decode(key, validate=True), b64decode(value, validate=True)
             )
-        except (KeyError, TypeError, AttributeError, ValueError, Error):
+        except (KeyError, TypeError, ValueError):
             yield Skipped(
-                b"entry %d" % number,
-                "the key is missing, or the key or value is not valid base64",
-                is_failure=True,
+                location, "the key is missing, or the key or value is not valid base64", is_failure=True
             )
+
+
+def flatten_etcd_node(node: object) -> ParsedItems:
+    """Yield an item for each key in a tree of etcd's v2 API, whose keys and values are plain text."""
+    match node:
+        case {"dir": True, "nodes": [*children]}:
+            for child in children:
+                yield from flatten_etcd_node(child)
+        case {"dir": True, "key": str(key)}:
+            reason = "the directory is empty, or was listed without recursive=true"
+            yield Skipped(key.encode(errors="replace"), reason, is_failure=True)
+        case {"dir": True}:  # the root of an empty store
+            pass
+        case {"key": str(key), "value": str(value), **rest}:
+            ttl_s = str(rest.get("ttl", ""))
+            yield text_item(key, value, int(ttl_s) * 1000 if ttl_s else None)
+        case _:
+            yield Skipped(
+                to_json_text(node).encode(errors="replace"), "it has no key or no value", is_failure=True
+            )
+
+
+def string_bytes(value: object) -> bytes:
+    """Encode a JSON string. Raises ValueError for any other value, such as a number that looks like base64."""
+    if type(value) is not str:
+        raise ValueError("not a string")
+    return value.encode()
+
+
+# Settings
 
 
 def flatten_settings(document: dict[str, object], prefix: str = "") -> ParsedItems:
     """Yield an item for each leaf of a nested JSON object, with the leaf's path as the key.
 
-    Strings and numbers are stored verbatim, and lists as JSON. If two paths produce the same key, the last one
-    wins.
+    Strings and numbers are stored verbatim, and lists as JSON.
     """
     for name, value in document.items():
         path = prefix + name
-        if isinstance(value, dict) and value:
-            yield from flatten_settings(value, f"{path}/")
-        elif value is None or value == {}:
+        if value is None or value == {}:
             yield Skipped(path.encode(errors="surrogatepass"), "it has no value")
+        elif not isinstance(value, dict):
+            yield text_item(path, value if isinstance(value, str) else to_json_text(value))
+        elif len(path) < KEY_BYTES_MAX:
+            yield from flatten_settings(value, f"{path}/")
         else:
-            try:
-                yield NewItem(
-                    path.encode(), (value if isinstance(value, str) else to_json_text(value)).encode()
-                )
-            except UnicodeEncodeError:
-                yield Skipped(
-                    path.encode(errors="replace"), "invalid Unicode: unpaired surrogate", is_failure=True
-                )
+            reason = (
+                f"its name is too long or it is nested too deeply: the key limit is {KEY_BYTES_MAX} bytes"
+            )
+            yield Skipped(path.encode(errors="replace"), reason, is_failure=True)
+
+
+def text_item(key: str, value: str, ttl_ms: int | None = None) -> NewItem | Skipped:
+    try:
+        return NewItem(key.encode(), value.encode(), ttl_ms)
+    except UnicodeEncodeError:
+        return Skipped(key.encode(errors="replace"), "invalid Unicode: unpaired surrogate", is_failure=True)

@@ -49,7 +49,7 @@ from ...client.limits import CHUNK_BYTES_MAX, TIME_MS_MAX, VALUE_BYTES_MAX
 from ...system.atomic_files import replace_file, sync_directory
 from ...text.json_bytes import as_json
 from ..output import to_safe_json
-from .text_decoding import NOT_UTF8, parse_document, to_json_text
+from .text_decoding import NOT_UTF8, parse_document, to_json_text, unique_fields
 
 LINE_BYTES_MAX = 4 << 20
 """The maximum length of a line: over twice the size of the largest value with every byte escaped in JSON."""
@@ -78,6 +78,7 @@ SHARDED = "sharded"
 """The policy of a sharded keyspace in a backup. Older versions reject it, instead of copying the keys everywhere."""
 METADATA_FIELDS = {"backup", "policy"}
 """The fields that mark a line without a key as a backup's header, trailer or keyspace definition."""
+LINE_DECODER = json.JSONDecoder(object_pairs_hook=unique_fields)
 
 
 class SupportsReadline(Protocol):
@@ -208,7 +209,7 @@ def skip_line(file: SupportsReadline) -> int:
 
 def parse_line(number: int, text: bytes, time_ms: Callable[[], float]) -> ParsedLine:
     try:
-        fields = json.loads(text)
+        fields = LINE_DECODER.decode(text.decode("utf-8-sig", "surrogatepass"))
         if (
             isinstance(fields, dict)
             and fields.keys().isdisjoint(("key", "key_b64"))
@@ -236,6 +237,14 @@ def parse_line(number: int, text: bytes, time_ms: Callable[[], float]) -> Parsed
         return ParsedLine(number, len(text), None, "the JSON is nested too deeply")
     except ValueError as error:
         return ParsedLine(number, len(text), None, str(error))
+
+
+def is_backup_metadata(fields: dict[str, Any]) -> bool:
+    """Return whether a line without a key is a backup's header, trailer or keyspace definition."""
+    match fields:
+        case {"backup": int(), "cluster_id": _} | {"backup": "end"}:
+            return True
+    return is_definition(fields)
 
 
 def is_definition(metadata: dict[str, Any]) -> bool:

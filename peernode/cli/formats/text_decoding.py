@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import io
 import json
+from functools import lru_cache
 from typing import TYPE_CHECKING, Any, BinaryIO
 
 if TYPE_CHECKING:
@@ -12,11 +13,13 @@ if TYPE_CHECKING:
 HEAD_BYTES = 64 << 10
 DOCUMENT_BYTES_MAX = 64 << 20
 """The size limit of a file that is parsed as a whole. Parsing takes about five times its size in memory."""
+DOCUMENT_VALUES_MAX = 2_000_000
+"""The limit on the commas and brackets in a JSON document. Each can begin a value, which takes up to 200 bytes."""
 NOT_UTF8 = "not valid UTF-8; convert the file, for example with: iconv -f CP1252 -t UTF-8"
 
 
 class DocumentTooLarge(ValueError):
-    """A document exceeds `DOCUMENT_BYTES_MAX`, the limit for parsing in memory."""
+    """A document exceeds a limit for parsing in memory."""
 
 
 class PrefixedStream(io.RawIOBase):
@@ -81,12 +84,21 @@ class TextInput:
             Utf8Transcoder(io.TextIOWrapper(self._file, self.encoding, error_handler_for(self.encoding)))
         )
 
-    def read_all(self) -> str:
-        """Return the whole file as text. Raises ValueError if it is too large or cannot be decoded."""
-        content = self._file.read(DOCUMENT_BYTES_MAX + 1)
-        if len(content) > DOCUMENT_BYTES_MAX:
+    def read_document(self) -> object:
+        """Parse the whole file with `parse_document`. Raises ValueError if it is too large or invalid."""
+        text = self.read_all(DOCUMENT_BYTES_MAX)
+        if sum(map(text.count, ",[{")) > DOCUMENT_VALUES_MAX:
             raise DocumentTooLarge(
-                f"the input has more than {DOCUMENT_BYTES_MAX >> 20} MiB, the limit for this format"
+                f"the input has more than {DOCUMENT_VALUES_MAX:,} commas and brackets, the limit for this format"
+            )
+        return parse_document(text)
+
+    def read_all(self, bytes_max: int) -> str:
+        """Return the whole file as text. Raises ValueError if it is too large or cannot be decoded."""
+        content = self._file.read(bytes_max + 1)
+        if len(content) > bytes_max:
+            raise DocumentTooLarge(
+                f"the input has more than {bytes_max >> 20} MiB, the limit for this format"
             )
         try:
             return content.decode(self.encoding)
@@ -123,18 +135,36 @@ class VerbatimNumber(str):
     __slots__ = ()
 
 
+shared_number = lru_cache(maxsize=4096)(VerbatimNumber)
+"""Creates a `VerbatimNumber`. Equal ones are shared, or a list of digits would take 50 times its size in memory."""
+
+
 def parse_document(text: str | bytes) -> object:
     """Parse JSON, keeping each number as its source text. Raises ValueError."""
     return parse_json(
-        text, parse_float=VerbatimNumber, parse_int=VerbatimNumber, parse_constant=VerbatimNumber
+        text,
+        parse_float=shared_number,
+        parse_int=shared_number,
+        parse_constant=shared_number,
+        object_pairs_hook=unique_fields,
     )
+
+
+def unique_fields(pairs: list[tuple[str, object]]) -> dict[str, object]:
+    """Return the fields of a JSON object. Raises ValueError if a repeated name would hide a value."""
+    fields = dict(pairs)
+    if len(fields) < len(pairs):
+        for name, value in pairs:
+            if fields[name] != value:
+                raise ValueError(f"the name {name[:100]!r} occurs twice in one object, with different values")
+    return fields
 
 
 def to_json_text(value: object) -> str:
     """Serialize a value from `parse_document` as JSON, preserving the source text of its numbers."""
     match value:
         case VerbatimNumber():
-            return str(value)
+            return value
         case list():
             return f"[{', '.join(map(to_json_text, value))}]"
         case dict():

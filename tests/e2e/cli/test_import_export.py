@@ -66,7 +66,7 @@ def test_json_lines_round_trip(pair: Daemons, on: Clients, tmp_path: Path) -> No
     assert copies == {
         key: value for key, value in contents_of(b).items() if key[0] != ord("+") and key != longest
     }
-    assert (again.returncode, again.stderr.splitlines()[0][:11]) == (0, b"skipped -:8")
+    assert (again.returncode, again.stderr.splitlines()[0][:10]) == (1, b"failed -:8")
 
 
 def run_with_stdin(daemons: Daemons, text: bytes, *arguments: str) -> subprocess.CompletedProcess[bytes]:
