@@ -158,9 +158,8 @@ def open_http(options: RunOptions, certificate: ServerCertificate | None) -> htt
         except ValueError as error:
             with caused_by_option("http_hosts"):
                 raise StartError(f"--http-host: {error}", code=2) from None
-    return http.HttpConfig(
-        listener, token, frozenset(name.lower().removesuffix(".") for name in names), certificate
-    )
+    hosts = frozenset(name.lower().removesuffix(".") for name in names)
+    return http.HttpConfig(listener, token, hosts, certificate, options.socket_group)
 
 
 @contextmanager

@@ -21,13 +21,15 @@ SCHEME_TAG = "http_scheme"
 class HttpConfig:
     """The listening sockets and access rules of the HTTP frontend.
 
-    `token` is None if no authentication is required. `hosts` has the accepted Host header names, in lower case.
+    `token` is that of --http-token-file, if any. `hosts` has the accepted Host header names, in lower case.
     """
 
     listener: Listener
     token: bytes | None
     hosts: frozenset[str]
     certificate: ServerCertificate | None = None
+    socket_group: str | None = None
+    """The Unix group whose members are admitted like the daemon's own user."""
     activity: str = ""
     """What the node does while it answers only the probes, such as "is stopping"."""
 

@@ -16,6 +16,7 @@ from peernode.protocol.limits import VALUE_BYTES_MAX
 
 from ...limits import HTTP_HEAD_BYTES_MAX, HTTP_LINGER_S, HTTP_WAIT_S, RECEIVE_BYTES_MAX
 from ...system.epoll import has_stopped_sending
+from ...system.loopback_peer import loopback_peer_uid
 from .https_stream import HttpsStream
 from .messages import HttpError, HttpResponse
 from .pacer import wait_for_slice
@@ -67,6 +68,11 @@ class HttpConnection:
             return str(self._stream.socket.getpeername()[0])
         except OSError:
             return ""
+
+    def client_uid(self) -> int:
+        """Return the Unix user of a client on this machine. Raises `OSError` if it is unknown."""
+        sock = self._stream.socket
+        return loopback_peer_uid(sock.family, sock.getsockname()[:2], sock.getpeername()[:2])
 
     async def read_head(self) -> h11.Request:
         """Read the request line and headers of the next request."""

@@ -32,7 +32,8 @@ class HttpRoute(NamedTuple):
     """One HTTP endpoint and its handler.
 
     `query` lists the parameters of the API method `method` that it accepts, and `body_type` is the media type of its
-    request body. Routes with `is_probe` skip all access checks.
+    request body. Routes with `is_probe` skip all access checks. Those with `is_for_metrics` are open to all Unix
+    users, unless the port requires credentials.
 
     A user must have `needs` before the handler runs, and each API method that the handler calls checks its own needs
     as well. A route that declares none is refused to all users.
@@ -46,6 +47,7 @@ class HttpRoute(NamedTuple):
     query: tuple[str, ...] = ()
     body_type: str = ""
     is_probe: bool = False
+    is_for_metrics: bool = False
     needs: Needs | Callable[[Api, HttpRequest], Needs] = None
 
     @property
@@ -101,13 +103,15 @@ ROUTES = (
     ),
     HttpRoute("GET", "/livez", node_status.livez, TEXT, is_probe=True, needs=()),
     HttpRoute("GET", "/readyz", node_status.readyz, TEXT, query=("reads",), is_probe=True, needs=()),
-    HttpRoute("GET", "/metrics", metrics.metrics, TEXT, needs=STATUS),
+    HttpRoute("GET", "/metrics", metrics.metrics, TEXT, is_for_metrics=True, needs=STATUS),
     HttpRoute("GET", "/openapi.json", openapi, needs=()),
     HttpRoute("GET", "/v1/status", node_status.status, needs=STATUS),
     HttpRoute("GET", "/v1/health", node_status.health, needs=STATUS),
     HttpRoute("GET", "/v1/members", node_status.members, needs=STATUS),
     HttpRoute("GET", "/v1/roster", node_status.roster, needs=STATUS),
-    HttpRoute("GET", "/v1/sd/prometheus", node_status.targets, query=("ask",), needs=STATUS),
+    HttpRoute(
+        "GET", "/v1/sd/prometheus", node_status.targets, query=("ask",), is_for_metrics=True, needs=STATUS
+    ),
     HttpRoute(
         "GET", "/v1/catalog", catalog_routes.catalog, JSON, "catalog.list", ("service",), needs=BY_METHOD
     ),
@@ -118,6 +122,7 @@ ROUTES = (
         JSON,
         "catalog.list",
         ("service",),
+        is_for_metrics=True,
         needs=BY_METHOD,
     ),
     HttpRoute("GET", "/v1/keyspaces", rpc_routes.keyspaces, JSON, "keyspace.list", needs=BY_METHOD),

@@ -12,7 +12,7 @@ import trio
 from peernode.protocol.errors import RequestError
 from peernode.protocol.limits import VALUE_BYTES_MAX
 
-from ...api.access.control import ACCESS, Login
+from ...api.access.control import ACCESS, ClientOrigin, Login
 from ...api.api import Api
 from ...limits import (
     HTTP_HEARTBEAT_S,
@@ -25,11 +25,12 @@ from ...limits import (
 from ...runtime.client_memory import Account
 from ...runtime.connection_limit import Permits, Slot, host_client, user_client
 from ..request_guard import REQUEST_GUARD
-from .authentication import HttpAuthenticator
+from .authentication import HttpAuthenticator, HttpCredentials, unauthorized
 from .conditions import conditional_response, failed_precondition, precondition_error
 from .config import HttpConfig
 from .connection import HANG_UP_POLL_S, HttpConnection, HttpDisconnected
 from .cross_origin import CROSS_ORIGIN, is_cross_origin
+from .local_users import check_local_user
 from .messages import JSON, HttpError, HttpRequest, HttpResponse, invalid
 from .node_status import response_without_node
 from .pacer import wait_for_slice
@@ -74,6 +75,7 @@ class HttpSession:
         self._authenticator = (
             None if api is None else HttpAuthenticator(api, config.token, self._host, self._scope.cancel)
         )
+        self._needs_local_check = config.token is None
         self._held_bytes = 0
         self._account = (
             None
@@ -126,7 +128,7 @@ class HttpSession:
             api.runtime.notice_suspend()
         path, _, query = head.target.decode("ascii").partition("?")
         route, key = match_route(head.method.decode("ascii"), path)
-        login = None if route.is_probe else self._admit(route, headers)
+        login = None if route.is_probe else await self._admit(route, headers)
         self._hold(
             min(
                 int(headers.get("content-length", VALUE_BYTES_MAX * ("transfer-encoding" in headers))),
@@ -155,7 +157,7 @@ class HttpSession:
             return await self._run_while_connected(api, route, request)
         return await route.handler(api, request)
 
-    def _admit(self, route: HttpRoute, headers: dict[str, str]) -> Login | None:
+    async def _admit(self, route: HttpRoute, headers: dict[str, str]) -> Login | None:
         """Check a request's host, origin and credentials, so that a forged request causes no password prompt."""
         check_host(self._config, headers)
         if self._api is None or self._authenticator is None:
@@ -168,10 +170,21 @@ class HttpSession:
             )
             raise HttpError(CROSS_ORIGIN)
         login = self._authenticator.authenticate(headers.get("authorization", ""))
+        if login is None and self._needs_local_check and not route.is_for_metrics:
+            await self._admit_local_user(self._api, headers)
         if refusal := self._slot.log_in(user_client(login.user) if login else host_client(self._host)):
             raise HttpError(refusal)
         self._slot.is_idle = True  # until the body has arrived
         return login
+
+    async def _admit_local_user(self, api: Api, headers: dict[str, str]) -> None:
+        """Raise `HttpError` (401) unless the client's Unix user needs no credentials. One success is enough."""
+        if refusal := await check_local_user(api, self._connection, self._config.socket_group):
+            ACCESS.get(api).refuse_login(ClientOrigin("http", self._host), "unix_user")
+            raise unauthorized(
+                refusal, HttpCredentials.parse(headers.get("authorization", "").encode("latin-1"))
+            )
+        self._needs_local_check = False
 
     async def _run_while_connected(self, api: Api, route: HttpRoute, request: HttpRequest) -> HttpResponse:
         """Run a handler that can wait for hours, such as `event.request`, and stop if its client has left."""
