@@ -42,7 +42,7 @@ READER_SCRIPT = "exec 3<&0 4<&1 >/dev/null; (read -r line <&3; exec cat <&4) &"
 GRACE_S = 5.0
 """How long a command may take to exit after SIGTERM before it is killed."""
 LEASE_GRACE_S = 0.25
-"""The time between SIGTERM and SIGKILL for a command whose lease is about to expire."""
+"""The time between SIGTERM and SIGKILL for a failover writer, and for any command whose lease has ended already."""
 WATCHDOG_MESSAGE = struct.Struct("qd")
 POLL_S = 0.02
 PROC_DIR = Path("/proc")
@@ -343,16 +343,27 @@ class CommandWatchdog:
     def has_fired(self) -> bool:
         return bool(select.select([self._socket], [], [], 0)[0])
 
+    def wait(self) -> bool:
+        """Wait until the watchdog has fired and exited. Return whether it found a process to terminate."""
+        has_terminated = False
+        with suppress(ConnectionResetError):  # the watchdog has left a deadline unread
+            while self._socket.recv(1):
+                has_terminated = True
+        return has_terminated
+
 
 @contextmanager
-def watchdog_for(process_tree: ProcessTree) -> Iterator[CommandWatchdog]:
-    """Run a watchdog process for `process_tree` during the block. This forks, so call it before starting threads."""
+def watchdog_for(process_tree: ProcessTree, grace_s: float = LEASE_GRACE_S) -> Iterator[CommandWatchdog]:
+    """Run a watchdog process for `process_tree` during the block. This forks, so call it before starting threads.
+
+    The watchdog sends SIGTERM `grace_s` before its deadline, and SIGKILL at the deadline.
+    """
     parent_end, child_end = socket.socketpair()
     watchdog_pid = os.fork()
     if watchdog_pid == 0:
         try:
             parent_end.close()
-            run_watchdog(child_end, process_tree)
+            run_watchdog(child_end, process_tree, grace_s)
         finally:
             os._exit(0)
     child_end.close()
@@ -364,8 +375,8 @@ def watchdog_for(process_tree: ProcessTree) -> Iterator[CommandWatchdog]:
         parent_end.close()
 
 
-def run_watchdog(channel: socket.socket, process_tree: ProcessTree) -> None:
-    """Run the watchdog loop: terminate `process_tree` at its deadline, or as soon as the parent dies.
+def run_watchdog(channel: socket.socket, process_tree: ProcessTree, grace_s: float) -> None:
+    """Run the watchdog loop: terminate `process_tree` by its deadline, or as soon as the parent dies.
 
     The parent's death closes the other end of `channel`, which the command does not inherit.
     """
@@ -376,18 +387,22 @@ def run_watchdog(channel: socket.socket, process_tree: ProcessTree) -> None:
     for fd in range(3):
         os.dup2(devnull, fd)
     until_s = math.inf
-    while True:
-        steps = [None] if until_s == math.inf else wait_steps(until_s - LEASE_GRACE_S)
-        if any(select.select([channel], [], [], step_s)[0] for step_s in steps):
-            if not (message := channel.recv(WATCHDOG_MESSAGE.size, socket.MSG_WAITALL)):
-                process_tree.terminate(0)
-                return
-            pid, until_s = WATCHDOG_MESSAGE.unpack(message)
-            process_tree.pid = pid or None
-        else:
-            channel.shutdown(socket.SHUT_WR)
-            process_tree.terminate(LEASE_GRACE_S)
+    while is_readable_before(channel, until_s - grace_s):
+        if not (message := channel.recv(WATCHDOG_MESSAGE.size, socket.MSG_WAITALL)):
+            process_tree.terminate(0)
             return
+        pid, until_s = WATCHDOG_MESSAGE.unpack(message)
+        process_tree.pid = pid or None
+    if running_pids(process_tree.tag, process_tree.pid):
+        with suppress(OSError):  # the parent has just died
+            channel.send(b"!")
+        left_s = until_s - boot_time_s()
+        process_tree.terminate(left_s if left_s > 0 else LEASE_GRACE_S)
+
+
+def is_readable_before(channel: socket.socket, until_s: float) -> bool:
+    steps = [None] if until_s == math.inf else wait_steps(until_s)
+    return any(select.select([channel], [], [], step_s)[0] for step_s in steps)
 
 
 class SignalForwarder:
