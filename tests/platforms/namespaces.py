@@ -31,7 +31,9 @@ ip link set lo up
 
 def debian_root(downloads):
     """Return Debian 13 with systemd and Python 3.13."""
-    packages = "systemd systemd-sysv dbus passwd sudo python3 python3-venv python-is-python3 sqlite3"
+    packages = (
+        "systemd systemd-sysv libnss-systemd dbus passwd sudo python3 python3-venv python-is-python3 sqlite3"
+    )
     return downloads.debian_root("trixie", packages.split(), variant="apt")
 
 

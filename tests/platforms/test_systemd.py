@@ -82,6 +82,9 @@ def test_the_system_unit_is_confined_and_works(boot):
     check_lua(machine)
     machine.run("sudo -u clerk peernode set tea 3.50; peernode backup ~/backup; peernode doctor")
     machine.run("python3 -c 'from urllib.request import urlopen; urlopen(\"http://127.0.0.1:7750/readyz\")'")
+    list_keys = "python3 -c 'from urllib.request import urlopen; urlopen(\"http://127.0.0.1:7750/v1/kv\")'"
+    machine.run(f"{list_keys}; sudo -u clerk {list_keys}; sudo -u peernode-daemon {list_keys}")
+    assert "Error 401" in machine.attempt(f"sudo -u www-data {list_keys}").stderr
 
     machine.run("systemctl kill --kill-whom=main --signal=KILL peernode")
     machine.await_output(
@@ -90,6 +93,19 @@ def test_the_system_unit_is_confined_and_works(boot):
     machine.reboot()
     assert machine.run("peernode get tea").strip() == "3.50"
     assert machine.run("peernode health") == "healthy\n"
+
+
+def test_a_running_node_gets_a_fixed_user(boot):
+    """The webapp recipe's drop-in file works for a node that already runs as a dynamic user, and keeps its data."""
+    machine = boot("hub")
+    start_system_unit(machine)
+    machine.run("peernode set tea 3.50")
+    share_socket(machine)
+    machine.run("systemctl daemon-reload; systemctl restart peernode")
+    machine.run("useradd --create-home --groups peernode-clients clerk")
+    assert machine.run("sudo -u clerk peernode get tea").strip() == "3.50"
+    machine.reboot()
+    assert machine.run("peernode get tea").strip() == "3.50"
 
 
 def test_the_webapp_outlives_the_daemons_unit(boot, downloads, wheel):
