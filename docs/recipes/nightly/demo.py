@@ -18,7 +18,12 @@ with nodes(3) as home, ExitStack() as machines:
             job.process.wait()
 
     job = f"echo $PEERNODE_NODE >>{done}"
-    crontab = ("sh", "-c", f"{PEERNODE} set -q --keyspace jobs --if-absent report/$(date -u +%F) x && {job}")
+    claim = f"{PEERNODE} set --json -q -k jobs --if-absent report/$(date -u +%F) x 2>&1"
+    crontab = (
+        "sh",
+        "-c",
+        f"""if said=$({claim}); then {job}; else ! echo "$said" | grep -v '"exists"'; fi""",
+    )
     night(crontab, "n1", "n2", "n3")
     check(len(ran()) == 1, "exactly one of the three machines runs the job")
     print(f"Three machines start the job at the same time, and only {ran()[0]} runs it.")

@@ -13,6 +13,8 @@ key = f"{name}/{datetime.now(UTC):%F}"
 with peernode.connect_sync() as node:
     try:
         node.put(key, socket.gethostname(), keyspace="jobs", if_absent=True)
-    except peernode.Conflict:
+    except peernode.Conflict as conflict:
+        if conflict.code != "exists":
+            raise
         sys.exit()  # Another machine is running the job, or has already run it.
 sys.exit(subprocess.call(command))
