@@ -29,8 +29,8 @@ from typing import IO, Any, NamedTuple
 
 import click
 
-from .client import PeernodeError
-from .system.boot_clock import boot_time_s, wait_steps
+from .client import Lease, PeernodeError
+from .system.boot_clock import WAKE_CHECK_S, boot_time_s
 from .system.service_manager import child_environment, is_service
 
 PIPE_BYTES = 1 << 16
@@ -386,23 +386,28 @@ def run_watchdog(channel: socket.socket, process_tree: ProcessTree, grace_s: flo
     devnull = os.open(os.devnull, os.O_RDWR)
     for fd in range(3):
         os.dup2(devnull, fd)
-    until_s = math.inf
-    while is_readable_before(channel, until_s - grace_s):
+    lease = Lease("watchdog", math.inf, 0, 0.0)  # mirrors the parent's, which a forked process cannot use
+    while await_parent(channel, lease, grace_s):
         if not (message := channel.recv(WATCHDOG_MESSAGE.size, socket.MSG_WAITALL)):
             process_tree.terminate(0)
             return
-        pid, until_s = WATCHDOG_MESSAGE.unpack(message)
+        pid, lease.until_s = WATCHDOG_MESSAGE.unpack(message)
         process_tree.pid = pid or None
     if running_pids(process_tree.tag, process_tree.pid):
         with suppress(OSError):  # the parent has just died
             channel.send(b"!")
-        left_s = until_s - boot_time_s()
+        left_s = lease.left_s
         process_tree.terminate(left_s if left_s > 0 else LEASE_GRACE_S)
 
 
-def is_readable_before(channel: socket.socket, until_s: float) -> bool:
-    steps = [None] if until_s == math.inf else wait_steps(until_s)
-    return any(select.select([channel], [], [], step_s)[0] for step_s in steps)
+def await_parent(channel: socket.socket, lease: Lease, grace_s: float) -> bool:
+    """Wait until `channel` is readable. Return False instead if only `grace_s` of `lease` is left."""
+    while True:
+        due_s = max(0.0, lease.left_s - grace_s)
+        if select.select([channel], [], [], None if due_s == math.inf else min(due_s, WAKE_CHECK_S))[0]:
+            return True
+        if due_s == 0:
+            return False
 
 
 class SignalForwarder:
