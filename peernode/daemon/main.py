@@ -14,7 +14,7 @@ import socket
 import sys
 import time
 from collections.abc import AsyncIterator, Iterator
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
@@ -29,7 +29,9 @@ from peernode.protocol.network_profile import Network
 from peernode.protocol.types import NodeId, node_text
 
 from ..client.tunnel.client_certificate import Credential
+from ..frontends.dns.config import DnsConfig
 from ..frontends.http.config import HttpConfig
+from ..frontends.redis.config import RedisConfig
 from ..limits import LEAVES_MAX, UNAUTHENTICATED_MAX
 from ..log import Log
 from ..memory_budget import budget_for
@@ -158,7 +160,9 @@ async def run(options: RunOptions, environment: Environment) -> bool:
     certificate = load_tls(options, log, environment)
     faults = open_faults()
     path = data_dir_path(options)
-    with locked_data_dir(path) as data_dir:
+    default = daemon_registry.socket_path(path) if group is None else shared_path(options.cluster, name)
+    local_path = (options.socket or default).absolute()
+    with locked_data_dir(path) as data_dir, ExitStack() as cleanup:
         check_role(options, data_dir)
         only_votes = is_witness(options, data_dir)
         port = await open_peer_port(options, data_dir)
@@ -172,6 +176,10 @@ async def run(options: RunOptions, environment: Environment) -> bool:
                 "and will fetch those that other members hold"
             )
         notify(STATUS=Stage.WAITING.line("joining" if options.seeds or options.ticket else "starting"))
+        # A mistake in these options must not leave a new cluster behind. But a join can take long, and clients
+        # would hang at ports that are open meanwhile.
+        may_join = secret is None and (options.seeds or options.ticket)
+        listeners = None if may_join else open_listeners(options, local_path, group, cleanup)
         if secret is not None:
             enroll(data_dir, secret, environment)
         with answering_probes(http, "has not joined its cluster yet"):
@@ -180,11 +188,7 @@ async def run(options: RunOptions, environment: Environment) -> bool:
         if only_votes:
             data_dir.mark_as_witness()
         keys = Ed25519Keys(data_dir.node_key(b""), data_dir.chains())
-        default = daemon_registry.socket_path(path) if group is None else shared_path(options.cluster, name)
-        local_path = (options.socket or default).absolute()
-        redis = open_redis(options)
-        dns = open_dns(options)
-        local = open_socket_or_spare(local_path, group)
+        redis, dns, local = listeners or open_listeners(options, local_path, group, cleanup)
         registration = daemon_registry.Registration(
             pid=os.getpid(),
             started=daemon_registry.process_started(os.getpid()) or "unknown",
@@ -228,11 +232,17 @@ async def run(options: RunOptions, environment: Environment) -> bool:
             on_moved=partial(register_moved, registration) if port.follows_machine else None,
         )
         register(registration)
-        try:
-            return await serve_until_signal(setup, environment, log, admission.is_new, options.is_json)
-        finally:
-            daemon_registry.unregister(registration)
-            remove_socket(local_path)
+        cleanup.callback(daemon_registry.unregister, registration)
+        return await serve_until_signal(setup, environment, log, admission.is_new, options.is_json)
+
+
+def open_listeners(
+    options: RunOptions, local_path: Path, group: int | None, cleanup: ExitStack
+) -> tuple[RedisConfig | None, DnsConfig | None, socket.socket]:
+    """Open the Redis and DNS ports, and the local socket, whose file `cleanup` removes. Raises `StartError`."""
+    listeners = open_redis(options), open_dns(options), open_socket_or_spare(local_path, group)
+    cleanup.callback(remove_socket, local_path)
+    return listeners
 
 
 @caused_by_option("tags")
@@ -270,7 +280,6 @@ async def ensure_admitted(
         seeds, is_new = await ensure_membership(
             options, data_dir, port.listener, port.listens_at, environment, log
         )
-        data_dir.save_port(port.number)
         return Admission(seeds, is_new)
 
 

@@ -219,6 +219,7 @@ class DataDir:
 
     def forget_cluster(self) -> None:
         """Delete the certificates and the database. The node keeps its private key, and therefore its id."""
+        (self.path / "address").unlink(missing_ok=True)  # first, or the database would count as lost
         for file in (*self.path.glob(f"{self.database.name}*"), *counter_files(self.path).values()):
             file.unlink()
         for name in ("chain.pem", "issuing.pem", "cluster.key", "seeds", "others", "losses", "from-secret"):
@@ -323,7 +324,10 @@ class DataDir:
         return port if 0 < port < 65536 else None
 
     def save_port(self, port: int) -> None:
-        """Remember the port for the next start. A restart on a full disk works without that."""
+        """Remember the port for the next start. A restart on a full disk works without that.
+
+        Call this only once the database exists: `has_lost_store` takes the file as proof that there was one.
+        """
         if port == (last := self.last_port()):
             return
         try:
