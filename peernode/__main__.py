@@ -27,6 +27,11 @@ def _is_library(directory: str) -> bool:
 
 reorder_import_path(sys.path, os.__file__.rpartition(os.sep)[0])
 
+if any("--ticket" in argument or "://" in argument for argument in sys.argv):
+    from .system.command_line import hide_secrets
+
+    hide_secrets()  # before the slow imports, and before the fork leaves a copy
+
 if os.getpid() == 1:
     from .system.pid1 import fork_under_init
 

@@ -54,9 +54,12 @@ def invite(context: Context, ttl: int, uses: int, client: bool, user: str | None
     if context.output.is_json:
         context.output.document({**created, "command": line})
         return
+    until = format_time(created["expires_ms"])
     context.output.notice(
-        f"valid for {uses} node{'s' if uses > 1 else ''} until {format_time(created['expires_ms'])}; "
-        "run this on the new machine:"
+        f"valid for 1 node until {until}; run this on the new machine:"
+        if uses == 1
+        else f"valid for {uses} nodes until {until}; run this on each new machine, "
+        "or pass the ticket in PEERNODE_TICKET if it has other users:"
     )
     print(line)
 
