@@ -205,7 +205,7 @@ NODE = global_option(
     metavar="NAME",
     callback=argument_parsers.node,
     shell_complete=registry_completer("name"),
-    help_text="Connect to the local node with this name. Default: the first running node by name.",
+    help_text="Connect to the local node with this name. Default: the first running node of the only cluster.",
 )
 CLUSTER = global_option(
     "--cluster",

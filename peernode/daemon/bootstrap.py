@@ -19,6 +19,7 @@ from peernode.protocol.identity.tickets import Ticket, parse
 from peernode.protocol.types import node_text
 
 from ..client import PeernodeError, connect_sync
+from ..client.transport.confinement import check_ticket_cluster
 from ..limits import ISSUER_WAIT_S, JOIN_ATTEMPT_S
 from ..log import Log
 from ..net.address import expand_address, join_address, resolve_address, split_address
@@ -112,6 +113,10 @@ def read_ticket(text: str) -> Ticket:
     ticket = parse(text)
     if isinstance(ticket, RequestError):
         raise JoinRefused(ticket.message, ticket.hint)
+    try:
+        check_ticket_cluster(cluster_id_of(ticket.cluster_key))
+    except PeernodeError as refusal:
+        raise JoinRefused(refusal.message, refusal.hint) from None
     return ticket
 
 

@@ -194,7 +194,7 @@ async def run(options: RunOptions, environment: Environment) -> bool:
             started=daemon_registry.process_started(os.getpid()) or "unknown",
             name=name,
             cluster=options.cluster,
-            cluster_id=keys.cluster_id.hex(),
+            cluster_id=(keys.cluster_id if admission.uplink is None else admission.uplink.cluster).hex(),
             socket=str(local_path),
             address=address,
             data_dir=str(path),

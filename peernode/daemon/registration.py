@@ -7,13 +7,14 @@ from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
 
-from ..system import daemon_registry
+from ..system import daemon_registry, pytest_run
 from .console import print_notice
 from .local_socket import restore_socket
 
 
 def register(registration: daemon_registry.Registration) -> None:
     """Make the daemon discoverable by clients on this machine, or tell the operator why it is not."""
+    pytest_run.add_cluster(registration.cluster_id)
     try:
         daemon_registry.register(registration)
     except OSError as error:

@@ -98,7 +98,7 @@ class SandboxNode:
 
     @property
     def faults_file(self) -> Path:
-        return self.data_dir / "faults.json"
+        return self.data_dir / daemon_registry.SANDBOX_FILE
 
     @property
     def has_joined(self) -> bool:

@@ -13,7 +13,13 @@ from pathlib import Path
 import trio
 
 from peernode.protocol.errors import RequestError
-from peernode.protocol.identity.certificates import client_identity, cluster_of, from_pem, to_pem
+from peernode.protocol.identity.certificates import (
+    client_identity,
+    cluster_id_of,
+    cluster_of,
+    from_pem,
+    to_pem,
+)
 from peernode.protocol.identity.keys import Ed25519Keys, NodeKey
 from peernode.protocol.identity.tickets import Ticket, parse
 from peernode.protocol.types import CertificateChains
@@ -25,6 +31,7 @@ from ...net.join import IssuerNotReady, IssuerUnreachable, JoinResult, TicketRef
 from ...net.tls import member_context
 from ...system import daemon_registry
 from ..errors import NoDaemon, NotAllowed, PeernodeError
+from ..transport.confinement import check_ticket_cluster
 from .private_files import write_atomically
 from .revocations import StoredRevocations
 
@@ -109,6 +116,7 @@ def read_ticket(text: str) -> Ticket:
 
 async def credential_for(ticket: Ticket) -> Credential:
     """Load the stored credential for `ticket`, redeeming the ticket first if needed. Raises `PeernodeError`."""
+    check_ticket_cluster(cluster_id_of(ticket.cluster_key))
     directory = daemon_registry.home() / CREDENTIALS_DIR / ticket.ticket_id.hex()
     try:
         await redeem_once(ticket, directory, ticket.addresses)

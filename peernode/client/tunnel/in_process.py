@@ -23,6 +23,7 @@ from ...system.signal_safe_lock import SignalSafeLock
 from ...system.unix_listener import open_listener
 from ..errors import NoDaemon
 from ..transport import fork_safety
+from ..transport.confinement import check_ticket_cluster
 from ..transport.connection import CONNECT_RETRY_S
 from ..transport.fork_safety import BackgroundThread, PerProcess, ProcessId, this_process
 from ..transport.login import Password
@@ -94,6 +95,7 @@ class InProcessTunnel:
         self._file = PerProcess(self._open_file)
 
     def connect(self) -> socket.socket:
+        check_ticket_cluster(self._credential.cluster)
         client_end, tunnel_end = socket.socketpair()
         fork_safety.sockets.add(client_end)
         fork_safety.sockets.add(tunnel_end)

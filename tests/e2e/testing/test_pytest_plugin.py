@@ -180,6 +180,75 @@ def test_a_client_of_conftest(project: Project, daemons: Daemons, options: tuple
         assert client.get("flag") is None
 
 
+def test_only_tickets_of_the_tests_work(project: Project, daemons: Daemons) -> None:
+    """No client, tunnel or node redeems a ticket of the developer's cluster. That of any test's node works."""
+    with daemons("own").start().connect() as own:
+        for kind in ("client", "node"):
+            made = own.call("ticket.create", ttl_ms=600_000, uses=9, client=kind == "client")
+            project.variables[kind] = made["ticket"]
+        tests = """
+            import os, subprocess, sys
+            import peernode, peernode.testing, pytest
+
+            def test_foreign():
+                ticket = os.environ["client"]
+                for client in (peernode.connect_sync(ticket=ticket, lazy=True), peernode.Cluster(ticket=ticket)):
+                    with client, pytest.raises(peernode.NoDaemon, match="have not started"):
+                        client.put("key", "value")
+                for line in (f"tunnel --ticket {ticket}", f"run --listen 127.0.0.1:0 --ticket {os.environ['node']}"):
+                    command = [sys.executable, "-m", "peernode", *line.split()]
+                    assert b"have not started" in subprocess.run(command, capture_output=True).stderr
+
+            def test_own():
+                with peernode.testing.TemporaryCluster(1) as cluster:
+                    made = cluster.client().call("ticket.create", ttl_ms=600_000, uses=1, client=True)
+                    with peernode.connect_sync(ticket=made["ticket"]) as client:
+                        client.put("key", "value")
+        """
+        project.run(tests, expected="2 passed")
+        assert [ticket["uses_left"] for ticket in own.call("ticket.list")] == [9, 9]
+
+
+def test_a_process_without_the_variables_finds_the_tests_node(project: Project, daemons: Daemons) -> None:
+    """Neither the developer's default home nor a shared daemon attracts a client that has lost the variables."""
+    own = daemons("own").start()
+    (state := project.temporary / "state").mkdir()
+    (state / "peernode").symlink_to(daemons.home)
+    (project.temporary / "shop.two.sock").symlink_to(own.directory / "sock")
+    tests = f"""
+        import os, pathlib, subprocess, sys
+        from unittest import mock
+        import peernode, pytest
+
+        DEVELOPER = {{"XDG_STATE_HOME": "{state}", "PROJECT": os.environ["PROJECT"]}}
+
+        def test_cleared(peernode_client, monkeypatch):
+            monkeypatch.chdir("/")
+            with mock.patch.dict(os.environ, DEVELOPER, clear=True), peernode.connect_sync() as client:
+                assert client.path == peernode_client.path
+
+        def test_orphan(peernode_client):
+            command = ["setsid", "--fork", sys.executable, "-m", "peernode", "set", "key", "value"]
+            subprocess.run(command, env=DEVELOPER, capture_output=True)
+            assert peernode_client.get("key")
+
+        def test_shared(monkeypatch):
+            monkeypatch.setattr("peernode.system.socket_group.DIRECTORY", pathlib.Path("{project.temporary}"))
+            with pytest.raises(peernode.NoDaemon, match="no daemon named two"):
+                peernode.connect_sync(node="two")
+    """
+    project.run(tests, expected="3 passed")
+
+
+def test_a_named_client_that_precedes_the_plugin(project: Project, daemons: Daemons) -> None:
+    """Any open connection stops the run, also if nothing has shown earlier that the plugin would be loaded."""
+    daemons.start(["one", "two"])
+    project.write("settings.py", "PLUGINS = ['peernode.pytest_plugin']")
+    conftest = "import peernode, settings\nnode = peernode.connect_sync(node='two')\n"
+    project.write("conftest.py", f"{conftest}pytest_plugins = settings.PLUGINS")
+    project.run("def test_nothing(): pass", expected="Add `-p peernode.pytest_plugin`")
+
+
 def test_a_long_temporary_directory(project: Project) -> None:
     """The nodes work if TMPDIR is too long for a socket's path, and leave nothing where they go instead."""
     (long := project.temporary / ("x" * 120)).mkdir()

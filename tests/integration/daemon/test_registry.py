@@ -44,23 +44,16 @@ def test_process_is_running_until_its_last_thread_exits() -> None:
         wait_until(lambda: process_started(process.pid) is None, what="the end of the other thread")
 
 
-def test_ambiguous_node_name_prefers_the_default_cluster(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """If several clusters have a node of one name, the default cluster is chosen, with a notice.
-
-    `cluster up` tells the user to write to n1, meaning the n1 of the default cluster.
-    """
+def test_ambiguous_node_name_is_refused(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """If several clusters have a node of one name, the client must name the cluster too."""
     monkeypatch.setenv("PEERNODE_HOME", str(tmp_path))
     pid, started = os.getpid(), process_started(os.getpid()) or "unknown"
     for cluster in ("alpha", "dev"):
         register(Registration(pid, started, "n1", cluster, "", f"/{cluster}", "", f"/{cluster}/n1"))
-    notices: list[str] = []
 
-    assert find_socket(node="n1", note=notices.append) == Path("/dev")
-    assert notices == ["using node n1 of cluster dev (others: alpha); choose with --cluster or --socket"]
-    assert find_socket(node="n1", cluster="alpha", note=notices.append) == Path("/alpha")
-    assert len(notices) == 1
+    with pytest.raises(NoDaemon, match="n1 of alpha, n1 of dev"):
+        find_socket(node="n1")
+    assert find_socket(node="n1", cluster="alpha") == Path("/alpha")
 
 
 def test_restart_during_a_scan_keeps_the_new_registration(
