@@ -11,7 +11,9 @@ from ...system import daemon_registry, pytest_run
 from ..errors import NoDaemon, final_no_daemon
 
 PLUGIN = "peernode.pytest_plugin"
-LOAD_FIRST = f"Add `-p {PLUGIN}` to pytest's addopts, so that it loads first."
+
+refused_early: set[str] = set()
+"""What clients were refused before the plugin was loaded. It then stops the run, since a lazy client hides errors."""
 
 
 def check_connection(sock: socket.socket, path: Path) -> None:
@@ -19,7 +21,7 @@ def check_connection(sock: socket.socket, path: Path) -> None:
     pid, _ = daemon_registry.peer_credentials(sock) or (0, 0)
     what = f"the daemon at {path}"
     if _is_plugin_late():
-        error = _late_error(what)
+        error = _refuse_early(what)
     elif is_foreign(pid):
         error = foreign_error(what)
         # A node that has just been killed can no longer prove anything. The id 0 is that of another container.
@@ -34,7 +36,7 @@ def check_ticket_cluster(cluster_id: bytes) -> None:
     """Raise `NoDaemon` if the tests must not use a ticket of this cluster."""
     what = "the cluster of this ticket"
     if _is_plugin_late():
-        raise _late_error(what)
+        raise _refuse_early(what)
     if pytest_run.is_active() and not pytest_run.has_cluster(cluster_id.hex()):
         raise foreign_error(what)
 
@@ -51,8 +53,13 @@ def foreign_error(what: str) -> NoDaemon:
     )
 
 
-def _late_error(what: str) -> NoDaemon:
-    return final_no_daemon(f"a client would use {what} before {PLUGIN} is loaded. {LOAD_FIRST}")
+def too_early_text(what: str) -> str:
+    return f"a client connected to {what} before {PLUGIN} was loaded. Add `-p {PLUGIN}` to pytest's addopts."
+
+
+def _refuse_early(what: str) -> NoDaemon:
+    refused_early.add(what)
+    return final_no_daemon(too_early_text(what))
 
 
 def _is_plugin_late() -> bool:
