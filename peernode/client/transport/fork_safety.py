@@ -7,6 +7,9 @@ parent and child may both have PID 1.
 
 A fork copies only the calling thread. In the child, locks held by other threads are never released and their work
 never finishes, so each process gets its own locks and background threads.
+
+A program that becomes a daemon also closes all descriptors, and its next files get their numbers. A client's socket
+therefore checks that its number is still its own.
 """
 
 from __future__ import annotations
@@ -14,7 +17,8 @@ from __future__ import annotations
 import os
 from _thread import allocate_lock, start_new_thread
 from collections.abc import Callable
-from socket import socket
+from errno import EBADF
+from socket import AF_UNIX, socket
 from typing import Generic, TypeVar
 from weakref import WeakSet
 
@@ -23,13 +27,64 @@ T = TypeVar("T")
 ProcessId = tuple[int, int]
 """Identifies a process: (PID, number of forks since this module was imported)."""
 
+Inode = tuple[int, int]
+"""Identifies an open file or socket: (device, inode number)."""
+
 InterruptibleSleep = Callable[[float], bool]
 """Sleeps for the given seconds and returns True. Returns False immediately if the worker should stop."""
 
 
 fork_depth = 0
-sockets: WeakSet[socket] = WeakSet()
+sockets: WeakSet[OwnedSocket] = WeakSet()
 """The sockets that a forked child must close."""
+
+
+class OwnedSocket(socket):
+    """A Unix socket that a forked child closes, and that never closes or shuts down a descriptor of someone else.
+
+    Call `is_owned` before other operations, which fail with EBADF once it has returned False.
+    """
+
+    _inode: Inode | None = None
+
+    def __init__(self, fileno: int | None = None) -> None:
+        super().__init__(AF_UNIX, fileno=fileno)
+        self._inode = inode_of(self.fileno())
+        sockets.add(self)
+
+    def is_owned(self) -> bool:
+        """Return whether the descriptor still refers to this socket. If it does not, forget its number."""
+        if self._inode is not None and inode_of(self.fileno()) == self._inode:
+            return True
+        self.detach()
+        return False
+
+    def shutdown(self, how: int) -> None:
+        self.is_owned()
+        super().shutdown(how)
+
+    def close(self) -> None:
+        if self.is_owned():
+            super().close()
+
+    def __del__(self) -> None:
+        self.close()
+
+
+def inode_of(fd: int) -> Inode | None:
+    """Return what a descriptor refers to, or None if it is closed."""
+    try:
+        status = os.fstat(fd)
+    except OSError as error:
+        if error.errno != EBADF:  # A signal handler may raise `TimeoutError`.
+            raise
+        return None
+    return status.st_dev, status.st_ino
+
+
+def is_disowned(sock: socket) -> bool:
+    """Return whether `sock` is an `OwnedSocket` whose descriptor has been closed."""
+    return isinstance(sock, OwnedSocket) and not sock.is_owned()
 
 
 def this_process() -> ProcessId:

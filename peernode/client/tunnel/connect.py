@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import os
-from weakref import WeakSet
+from weakref import WeakKeyDictionary
 
 import trio
 
@@ -14,6 +14,7 @@ from ...net.address import STREAM_ERRORS, DialError, connect
 from ...net.tls import peer_of
 from ...net.tls_stream import TlsStream
 from ..errors import NotAllowed, PeernodeError
+from ..transport.fork_safety import Inode, inode_of
 from .client_certificate import Credential
 from .login import confirm_ticket_login
 
@@ -24,23 +25,19 @@ class NoMemberReachable(Exception):
 
 def close_on_fork(sock: trio.socket.SocketType) -> None:
     """Make forked children release `sock`, so that the remote end notices when the parent exits."""
-    CLOSE_ON_FORK.add(sock)
+    CLOSE_ON_FORK[sock] = inode_of(sock.fileno())
 
 
 def release_inherited_sockets() -> None:
-    """Release the tunnel's sockets in a forked child, where trio is not running.
-
-    Each descriptor is redirected to /dev/null instead of closed, because its socket object still refers to that
-    number.
-    """
-    devnull = os.open(os.devnull, os.O_RDONLY)
-    for fd in {sock.fileno() for sock in CLOSE_ON_FORK} - {-1}:
-        os.dup2(devnull, fd, inheritable=False)
-    os.close(devnull)
+    """Close the tunnel's sockets in a forked child, where trio is not running, unless the application already has."""
+    for sock, inode in CLOSE_ON_FORK.items():
+        fd = sock.detach()
+        if inode is not None and inode_of(fd) == inode:
+            os.close(fd)
     CLOSE_ON_FORK.clear()
 
 
-CLOSE_ON_FORK: WeakSet[trio.socket.SocketType] = WeakSet()
+CLOSE_ON_FORK: WeakKeyDictionary[trio.socket.SocketType, Inode | None] = WeakKeyDictionary()
 os.register_at_fork(after_in_child=release_inherited_sockets)
 
 

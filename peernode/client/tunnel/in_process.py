@@ -11,21 +11,21 @@ import shutil
 import socket
 import tempfile
 import time
+from collections import defaultdict
 from collections.abc import Awaitable, Callable
 from concurrent.futures import Future, ThreadPoolExecutor, wait
 from functools import partial
 from pathlib import Path
-from threading import TIMEOUT_MAX
+from threading import TIMEOUT_MAX, Event
 
 import trio
 
 from ...system.signal_safe_lock import SignalSafeLock
 from ...system.unix_listener import open_listener
 from ..errors import NoDaemon
-from ..transport import fork_safety
 from ..transport.confinement import check_ticket_cluster
 from ..transport.connection import CONNECT_RETRY_S
-from ..transport.fork_safety import BackgroundThread, PerProcess, ProcessId, this_process
+from ..transport.fork_safety import BackgroundThread, OwnedSocket, PerProcess, this_process
 from ..transport.login import Password
 from ..transport.virtual_socket_paths import TUNNELS
 from .client_certificate import Credential, credential_for_sync, read_ticket
@@ -42,8 +42,9 @@ Entries are never removed, because subscriptions may outlive their client.
 REDEMPTIONS: PerProcess[dict[str, Future[Credential]]] = PerProcess(dict)
 """The latest attempt of lazy clients to redeem each ticket. `REDEMPTION_LOCK` guards it."""
 REDEMPTION_LOCK = PerProcess(SignalSafeLock)
-TASK_STARTERS: dict[ProcessId, Callable[[TunnelTask], None]] = {}
-"""For each process, a thread-safe function that starts a task in its tunnel thread."""
+THREADS: PerProcess[list[TunnelThread]] = PerProcess(list)
+"""The last one serves the tunnels. The others are kept, because collecting one would close its descriptor numbers."""
+THREADS_LOCK = PerProcess(SignalSafeLock)
 
 
 def path_for(
@@ -90,32 +91,32 @@ class InProcessTunnel:
     def __init__(self, credential: Credential) -> None:
         self._credential = credential
         self.password: Password = None
-        self._connections: PerProcess[dict[socket.socket, trio.CancelScope]] = PerProcess(dict)
-        """The open connections, each mapped to the shared cancel scope of the task that tracks member addresses."""
+        self._connections: dict[object, dict[socket.socket, trio.CancelScope]] = defaultdict(dict)
+        """The open connections of each thread, mapped to the cancel scope of its `_follow_members`."""
         self._file = PerProcess(self._open_file)
 
     def connect(self) -> socket.socket:
         check_ticket_cluster(self._credential.cluster)
-        client_end, tunnel_end = socket.socketpair()
-        fork_safety.sockets.add(client_end)
-        fork_safety.sockets.add(tunnel_end)
+        client_end, tunnel_end = (OwnedSocket(end.detach()) for end in socket.socketpair())
         start_soon(partial(self._forward, tunnel_end))
         return client_end
 
     def socket_file(self) -> Path:
         return self._file()
 
-    async def _forward(self, tunnel_end: socket.socket) -> None:
+    async def _forward(self, tunnel_end: OwnedSocket) -> None:
         """Forward one client connection to a member until it closes.
 
         Member addresses are tracked only while a connection is open, so an application that has closed all its
         clients makes no dials.
         """
-        connections = self._connections()
+        if not tunnel_end.is_owned():
+            return
+        connections = self._connections[trio.lowlevel.current_trio_token()]
         if (follow_scope := next(iter(connections.values()), None)) is None:
             start_soon(partial(self._follow_members, follow_scope := trio.CancelScope()))
         connections[tunnel_end] = follow_scope
-        await forward_connection(self._credential, tunnel_end)
+        await forward_connection(self._credential, socket.socket(fileno=tunnel_end.detach()))
         del connections[tunnel_end]
         if not connections:
             follow_scope.cancel()
@@ -132,25 +133,53 @@ class InProcessTunnel:
             if owner == this_process():
                 shutil.rmtree(directory, ignore_errors=True)
 
-        listener = open_listener(Path(directory, "sock"))
-        fork_safety.sockets.add(listener)
+        listener = OwnedSocket(open_listener(Path(directory, "sock")).detach())
+        listener.setblocking(False)
         start_soon(partial(serve, self._credential, listener))
         return Path(directory, "sock")
 
 
+class TunnelThread(trio.abc.Instrument):
+    """The thread that runs the tasks of all tunnels, until the application closes all descriptors.
+
+    It then halts for good, because trio would use their numbers even to clean up.
+    """
+
+    def __init__(self) -> None:
+        self.canary = OwnedSocket()
+        """Is closed together with trio's descriptors, or when the thread ends."""
+        self.start_task: Callable[[TunnelTask], None] | None = None
+        """A thread-safe function that starts a task, or None while the thread is starting."""
+        BackgroundThread(self._run).ensure_started()
+
+    def before_io_wait(self, timeout: float) -> None:
+        if not self.canary.is_owned():
+            Event().wait()
+
+    after_io_wait = before_io_wait
+
+    def _run(self, _: object) -> None:
+        with self.canary:
+            trio.run(self._serve, instruments=[self])
+
+    async def _serve(self) -> None:
+        async with trio.open_nursery() as nursery:
+            token = trio.lowlevel.current_trio_token()
+            self.start_task = lambda work: token.run_sync_soon(nursery.start_soon, work)
+            await trio.sleep_forever()
+
+
 def start_soon(work: TunnelTask) -> None:
-    """Start `work` as a task in this process's tunnel thread, starting the thread if needed."""
-    THREAD.ensure_started()
-    while (start := TASK_STARTERS.get(this_process())) is None:
+    """Start `work` as a task in this process's tunnel thread."""
+    while (start_task := working_thread().start_task) is None:
         time.sleep(CONNECT_RETRY_S)
-    start(work)
+    start_task(work)
 
 
-async def run_tunnel_thread() -> None:
-    async with trio.open_nursery() as nursery:
-        token = trio.lowlevel.current_trio_token()
-        TASK_STARTERS[this_process()] = lambda work: token.run_sync_soon(lambda: nursery.start_soon(work))
-        await trio.sleep_forever()
-
-
-THREAD = BackgroundThread(lambda _: trio.run(run_tunnel_thread))
+def working_thread() -> TunnelThread:
+    """Return this process's tunnel thread, starting one if needed."""
+    with THREADS_LOCK():
+        threads = THREADS()
+        if not (threads and threads[-1].canary.is_owned()):
+            threads.append(TunnelThread())
+        return threads[-1]
