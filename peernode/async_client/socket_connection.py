@@ -22,11 +22,12 @@ from ..client.calls.requests import RpcRequest
 from ..client.errors import PeernodeError, abandoned_error, disconnected_error
 from ..client.transport.connection import (
     RECEIVE_BYTES,
-    has_hung_up,
+    is_broken,
     is_from_signal_handler,
     is_readable,
     send_queued,
 )
+from ..client.transport.fork_safety import is_disowned
 from ..client.transport.rpc import RpcClientState
 from .tasks import open_task_group
 
@@ -54,12 +55,12 @@ class AsyncConnection:
     @property
     def is_lost(self) -> bool:
         """Whether the connection has ended, so that no more responses can arrive."""
-        return self.failure is not None or (self.rpc.is_idle and has_hung_up(self._sock.fileno()))
+        return self.failure is not None or is_broken(self._sock, self.rpc)
 
     def close_with(self, reason: PeernodeError) -> None:
         """Close the connection and wake all waiting tasks, which raise `reason`."""
         self.failure = self.failure or reason.with_traceback(None)
-        if self._sock.fileno() >= 0:
+        if self._sock.fileno() >= 0 and not is_disowned(self._sock):
             anyio.notify_closing(self._sock)
             self._sock.close()
         while self._followers:
