@@ -115,6 +115,8 @@ class WatchBatch(msgspec.Struct, frozen=True):
 
     They are delivered next.
     """
+    is_cut_short: bool = False
+    """Whether the batch was full before the end of the change feed."""
 
 
 class Watcher:
@@ -271,6 +273,7 @@ class Watcher:
                     self._catch_up_state,
                     self._overlap_end,
                     remainder,
+                    is_cut_short=True,
                 )
             current: tuple[ChangeKind, Entry] | None = change
             if _needs_rendering(change):
@@ -345,7 +348,10 @@ class Watcher:
                 self._append_change(changes, entry, swept_ms)
             size += sum(map(row_bytes, matching))
         cursor = self._cursor_after(changes, heads=heads, swept_ms=swept_ms, live_runs=live_runs)
-        return WatchBatch(changes, cursor, feed_index, overlap_end=self._overlap_end)
+        is_cut_short = feed_index < self._feed.next_index
+        return WatchBatch(
+            changes, cursor, feed_index, overlap_end=self._overlap_end, is_cut_short=is_cut_short
+        )
 
     def _read_listing(self, feed_index: int) -> WatchBatch | None:
         """Return the next batch of the initial key listing. Staged entries are left to the change feed.

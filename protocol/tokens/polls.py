@@ -84,7 +84,7 @@ class PollResult(msgspec.Struct, frozen=True, array_like=True):
 
     - `current`: the watcher follows new changes.
     - `deferred`: it follows new changes, but the next ones were too large for this result.
-    - `backlog`: it has yet to list keys or to catch up from the store.
+    - `backlog`: it has yet to list keys, or to read further changes.
     - `gap`: it cannot continue from the position of the poll.
     """
 

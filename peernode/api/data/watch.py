@@ -157,6 +157,7 @@ class WatchSubscription:
         while not self.needs_resync and (batch := self._watcher.peek()) is not None:
             has_more = batch.feed_index is None or batch.cursor.listed_key is not None
             if batch.changes or has_more or self._has_more:
+                has_more |= batch.is_cut_short
                 self._awaits_drain = True
                 if self._subscription.try_notify(
                     "watch", **self._build_notification(self._watcher.cursor, batch, has_more)

@@ -133,13 +133,7 @@ class ShardedSubscription:
         """Send the next notification if the client is ready for it, and then the polls that are due."""
         if self._respond is not None and self.state.is_open:
             self._confirm(self._tokens.encode(self.state.positions), has_more=not self._params.changes_only)
-        may_notify = self in self._hub.watches and self._respond is None and not self._awaits_drain
-        if may_notify and (update := self.state.peek()) is not None:
-            self._awaits_drain = True
-            if self._subscription.try_notify(
-                "resync" if update.is_resync else "watch", **self._render(update)
-            ):
-                self.state.advance(update)
+        self._notify()
         for shard, poll in self.state.take_polls():
             caller = None if poll.mode == "close" else caller_of(self._sink.login, self._needs)
             call = ServiceCall(
@@ -148,6 +142,16 @@ class ShardedSubscription:
             ROUTER.get(self._api).call(
                 (self._keyspace, shard), call, partial(self._on_outcome, shard, poll), is_long_poll=True
             )
+
+    def _notify(self) -> None:
+        may_notify = self in self._hub.watches and self._respond is None and not self._awaits_drain
+        if may_notify and (update := self.state.peek()) is not None:
+            self._awaits_drain = True
+            if self._subscription.try_notify(
+                "resync" if update.is_resync else "watch", **self._render(update)
+            ):
+                self.state.advance(update)
+        self.state.hold()
 
     def _confirm(self, token: str, *, has_more: bool) -> None:
         self._respond_once(
@@ -175,6 +179,7 @@ class ShardedSubscription:
     def _on_drained(self) -> None:
         if self._awaits_drain:
             self._awaits_drain = False
+            self._notify()  # at once, or the answer to a ping would suggest that no changes are waiting
             self._hub.schedule(self)
 
     def _close(self, reason: RequestError = CLOSED) -> None:

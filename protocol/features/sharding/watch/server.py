@@ -64,7 +64,7 @@ class ShardWatcher:
         )
         self._unsent: deque[tuple[ChangeKind, Entry]] = deque()
         self._batch_start = self.watcher.cursor
-        self._is_deferred = False
+        self._is_deferred = self._is_cut_short = False
 
     @property
     def position(self) -> ShardPosition:
@@ -76,7 +76,7 @@ class ShardWatcher:
     def state(self) -> PollState:
         if self.watcher.has_gap:
             return "gap"
-        if self._unsent or self.watcher.has_backlog:
+        if self._unsent or self._is_cut_short or self.watcher.has_backlog:
             return "backlog"
         return "deferred" if self._is_deferred else "current"
 
@@ -87,7 +87,9 @@ class ShardWatcher:
         if poll.mode == "open" or watcher.has_gap or (self.state == "backlog" and not is_fetch):
             return []
         while not self._unsent:
-            if (batch := watcher.peek()) is None:
+            batch = watcher.peek()
+            self._is_cut_short = batch is not None and batch.is_cut_short
+            if batch is None:
                 return None if watcher.has_backlog else []
             if (
                 not is_fetch

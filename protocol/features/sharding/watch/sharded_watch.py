@@ -154,6 +154,11 @@ class ShardedWatch:
             return WatchUpdate(changes, moved, bool(backlogged), unavailable)
         return None
 
+    def hold(self) -> None:
+        """Record that the undelivered changes must wait for the client. Later ones may pile up in their shards."""
+        for shard, result in self._undelivered.items():
+            self._undelivered[shard] = msgspec.structs.replace(result, state="backlog")
+
     def midway_positions(self, update: WatchUpdate) -> Positions:
         """Return the positions for a client that has processed only some changes of the next update."""
         return {
