@@ -2,21 +2,27 @@
 
 from __future__ import annotations
 
+import gc
 import shutil
 import subprocess
 import sys
 import threading
+from contextlib import ExitStack
+from functools import partial
 
 import anyio
 import pytest
 from anyio.to_thread import run_sync
 
 import peernode
+from peernode.client.mirror import CURRENT_S
+from peernode.system.boot_clock import boot_time_s
 
 from ...waiting import DEADLINE_S, wait_until
 from ..access.users import add_user
 from ..harness.daemons import Daemons, cut, environment
 from ..harness.ordering import paused
+from .background_forms import FORMS, opened, output_of
 
 
 @pytest.fixture(autouse=True)
@@ -213,3 +219,75 @@ def test_cluster_outlasts_a_write_that_died_with_its_node(daemons: Daemons) -> N
                 return False
 
         wait_until(is_missing)
+
+
+@pytest.mark.parametrize("options", [{}, {"shards": 2, "replicas": 1}], ids=["plain", "sharded"])
+def test_mirror_behind_a_slow_callback_is_not_current(daemons: Daemons, options: dict) -> None:
+    """Notifications that have waited in the socket during a callback are no evidence that a mirror is current."""
+    mirrors, claims, may_return = {}, {form: [] for form in FORMS}, threading.Event()
+
+    def on_change(form: str, _: bytes, value: bytes) -> None:
+        claims[form].append((value[:2], mirrors[form].is_current))
+        may_return.wait(DEADLINE_S)
+
+    a = daemons("a").start()
+    with a.connect() as node, ExitStack() as stack:
+        node.create_keyspace("site", **options)
+        for form in FORMS:
+            mirrors[form] = stack.enter_context(
+                opened(form, a, "follow", "page", keyspace="site", on_change=partial(on_change, form))
+            )
+        node.put("page", "00", keyspace="site")
+        wait_until(lambda: all(claims.values()))
+        for number in range(1, 21):  # more than the sockets hold
+            node.put("page", b"%02d" % number + bytes(250_000), keyspace="site")
+        outdated_s = boot_time_s() + CURRENT_S
+        wait_until(lambda: boot_time_s() > outdated_s)
+        may_return.set()
+        wait_until(lambda: all(mirrors[form].is_current and claims[form][-1][0] == b"20" for form in FORMS))
+    for form in FORMS:
+        assert {value for value, is_current in claims[form][1:] if is_current} <= {b"20"}, form
+
+
+@pytest.mark.parametrize("form", ["blocking", "cluster", "ticket"])
+def test_first_read_after_a_fork_without_hooks_is_fresh(daemons: Daemons, form: str) -> None:
+    """In a worker that a server such as uWSGI has forked in C, the first read waits for a new listing."""
+    program = """
+import ctypes, threading
+is_parked, parent = threading.Event(), os.getpid()
+def on_change(key, value):
+    if os.getpid() != parent:
+        mirror.get(key)
+    elif value == b"old":  # A thread that waits for the interpreter's lock would block the child.
+        is_parked.set()
+        threading.Event().wait()
+mirror = node.follow("config/", on_change=on_change)
+node.put("config/color", "old")
+is_parked.wait()
+node.put("config/color", "new")
+while mirror.is_current:
+    time.sleep(0.01)
+sys.setswitchinterval(60)
+if not ctypes.PyDLL(None).fork():
+    sys.setswitchinterval(0.005)
+    print(mirror["config/color"], mirror.is_current, flush=True)
+    os._exit(0)
+os.wait()
+"""
+    assert output_of(daemons, form, program) == "b'new' True\n"
+
+
+def test_unreferenced_mirror_stops(daemons: Daemons) -> None:
+    """A mirror's thread ends with its last reference, unless it has a callback to serve."""
+    changes = {}
+    with daemons("a").start().connect() as node:
+        node.follow("config/", on_change=changes.__setitem__)
+        before = set(sys._current_frames())
+        mirror = node.follow("config/")
+        (thread,) = sys._current_frames().keys() - before
+        del mirror
+        wait_until(lambda: thread not in sys._current_frames())
+        gc.collect()
+        assert len(node._channels._subscriptions) == 1
+        node.put("config/color", "red")
+        wait_until(lambda: changes)
