@@ -17,8 +17,7 @@ import click
 
 from ...child_command import GRACE_S, ProcessTree, SignalForwarder, shell_exit_code, watchdog_for
 from ...client import NoDaemon, PeernodeError
-from ...client.service_registration import POLL_INTERVAL_S, EphemeralKey
-from ...client.transport.channel import Channel
+from ...client.service_registration import POLL_INTERVAL_S, EphemeralKey, KeyChannel
 from ...client.transport.login import read_password
 from ...resilience.health_probes import HTTP_PORTS, parse_url
 from ...service_keys import Registration, service_prefix
@@ -118,7 +117,7 @@ def register(
     The command exits with CMD's exit code. Without CMD, it runs until interrupted.
 
     The key disappears from all nodes when CMD exits or crashes, when this command is killed, and while this node is
-    dead. The command waits for the daemon to start, and writes the key again after the daemon restarts.
+    dead. The command waits for the daemon to start, and writes the key again whenever it is missing.
 
     With checks, the instance is offered to load balancers, or KEY is written, once all checks pass. It is withdrawn
     when three rounds of checks in a row fail. `peernode catalog` lists the instances.
@@ -141,10 +140,10 @@ def register(
         if drain is None and (service or checker):
             drain = DRAIN_MS
         context.connect_persistent().close()
-        connect = partial(Channel, context.socket_path(), timeout_s=context.timeout_s)
+        connect = partial(KeyChannel, context.socket_path(), timeout_s=context.timeout_s)
         silence_s = None if silence is None else silence / 1000
         keepalive_s = checker.valid_s if checker else None
-        held = EphemeralKey(connect, full_key, keyspace, silence_s, keepalive_s, restores=service is not None)
+        held = EphemeralKey(connect, full_key, keyspace, silence_s, keepalive_s)
         registrar = Registrar(context, stack.enter_context(closing(held)), value_of, checker)
         with SignalForwarder(() if drain is None else STOP_SIGNALS) as signals:
             if checker is not None:

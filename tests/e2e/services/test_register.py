@@ -8,7 +8,7 @@ import subprocess
 import sys
 import threading
 from collections.abc import Callable, Iterator
-from contextlib import ExitStack
+from contextlib import ExitStack, closing
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
 
@@ -17,9 +17,12 @@ import pytest
 from peernode.child_command import running_pids
 from peernode.cli.root import run
 from peernode.client import Client
+from peernode.client.service_registration import EphemeralKey, KeyChannel
 
 from ...waiting import DEADLINE_S, wait_until
+from ..client.background_forms import FORMS, opened
 from ..harness.daemons import Daemons, environment
+from ..harness.ordering import paused
 from ..redis.servers import free_port
 
 Register = Callable[..., subprocess.Popen[str]]
@@ -248,3 +251,52 @@ def test_bad_options_are_refused(arguments: str, message: str, capsys: pytest.Ca
     """A registration that readers would skip is refused with the reason."""
     assert run(["register", *arguments.split()]) == 2
     assert message in capsys.readouterr().err
+
+
+@pytest.mark.parametrize("rival", "ab", ids=["same node", "other node"])
+def test_a_key_returns_after_a_second_copy_exits(
+    daemons: Daemons, register: Register, monkeypatch: pytest.MonkeyPatch, rival: str
+) -> None:
+    """The command and every client leave their key to a second copy, and write it again once that one has gone."""
+    monkeypatch.setenv("PEERNODE_HOME", str(daemons.home))
+    members = dict(zip("ab", daemons.start("ab"), strict=True))
+    keys = [*FORMS, "command"]
+    with members["a"].connect() as node, members[rival].connect() as other, ExitStack() as stack:
+
+        def await_values(client: Client, value: bytes) -> None:
+            wait_until(lambda: all(item and item.value == value for item in client.get_many(keys)))
+
+        register("command", "first", "--node", "a")
+        for form in FORMS:
+            stack.enter_context(opened(form, members["a"], "register", form, "first"))
+        stack.enter_context(node.register("deleted"))
+        await_values(other, b"first")
+        with ExitStack() as copies:
+            for key in keys:
+                copies.enter_context(other.register(key, "second"))
+            await_values(node, b"second")
+            written = list(node.get_many(keys))
+            node.delete("deleted")
+            wait_until(lambda: node.get("deleted"))
+            assert list(node.get_many(keys)) == written
+        await_values(other, b"first")
+
+
+def test_a_key_outlasts_a_paused_daemon(daemons: Daemons, node: Client) -> None:
+    """A check for the key that gets no answer does not give up the connection, which would delete the key."""
+    a = daemons.all[0]
+    connections = []
+
+    def connect() -> KeyChannel:
+        connections.append(KeyChannel(node.path, timeout_s=DEADLINE_S))
+        return connections[-1]
+
+    with closing(EphemeralKey(connect, "key", None, None)) as key:
+        assert key.set("value")
+        connections[0].timeout_s = 0.01
+        with paused(a.pid):
+            assert not any(key.set("value") for _ in range(3))
+        connections[0].timeout_s = DEADLINE_S
+        node.delete("key")
+        wait_until(lambda: key.set("value"))
+    assert len(connections) == 1
