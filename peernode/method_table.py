@@ -103,7 +103,7 @@ METHOD_TABLE = {
         "api.data.conflicts.conflicts", sharded="multi_key.conflicts", all_keyspaces="multi_key.all_conflicts"
     ),
     "kv.resolve": WRITE.handled_by("api.data.conflicts.resolve", sharded=AT_KEY),
-    "kv.token": READ.handled_by("api.data.kv.token", all_keyspaces="methods.token"),
+    "kv.token": READ.handled_by("api.data.kv.token", all_keyspaces="tokens.token"),
     "kv.watch": READ.handled_by(
         "api.data.watch.watch",
         sharded="watch.watch",

@@ -64,7 +64,7 @@ class CallShares:
 
     def call(self, method: str, sink: NotificationSink, start: Start, respond: Responder[Any]) -> None:
         if method in SURVEYING:
-            self._call_in_turn(method, sink, start, respond)
+            self.call_in_turn(method, sink, start, respond)
         else:
             self.hold(method, sink.user, start, respond)
 
@@ -91,9 +91,10 @@ class CallShares:
     def release(self, pool: str, holder: object) -> None:
         self._permits[pool].release(holder)
 
-    def _call_in_turn(
+    def call_in_turn(
         self, method: str, sink: NotificationSink, start: Start, respond: Responder[Any]
     ) -> None:
+        """Start a call that surveys the members, once its user has few enough of them running."""
         address = sink.connection.origin.address if sink.connection and not sink.user else ""
         queue = self._queues.setdefault((method, sink.user, address), trio.Semaphore(CLIENT_SURVEYS_MAX))
 

@@ -25,6 +25,7 @@ from peernode.protocol.tokens.session import (
     ScopedHead,
     TokenHeads,
     advance_heads,
+    without_sources,
 )
 from peernode.protocol.tokens.watch import PACKED_PREFIX, expand_heads
 from peernode.protocol.wire.fields import Head
@@ -157,16 +158,21 @@ def with_token(
 ) -> object:
     """Add the current session token to an error, or to a result if `include_on_success` is set.
 
-    `shard_heads` are those of the request's token.
+    `shard_heads` are those of the request's token. A node that is behind omits them, so that a client can continue
+    without the missing writes.
     """
     if isinstance(outcome, dict):
         if include_on_success:
             outcome["token"] = encode_token(api, shard_heads) if shard_heads else api.token()
     elif isinstance(outcome, RequestError):
-        token = encode_token(api, shard_heads) if shard_heads else api.token()
+        keeps_heads = shard_heads and "behind" not in dict(outcome.details)
+        token = encode_token(api, shard_heads) if keeps_heads else api.token()
         return msgspec.structs.replace(outcome, details=(*outcome.details, ("token", token)))
     elif isinstance(outcome, ShardOutcome):
-        return with_token(api, outcome.outcome, include_on_success, advance_heads(shard_heads, outcome.heads))
+        heads = advance_heads(
+            without_sources(shard_heads), outcome.heads
+        )  # `with_summaries` has expanded them
+        return with_token(api, outcome.outcome, include_on_success, heads)
     return outcome
 
 

@@ -3,6 +3,10 @@
 A token is a list of (writer, lineage, head). The writer is a node id for the root store. For a shard it is the
 keyspace id, the shard index and the first bytes of the node id. Clients join tokens by taking the highest head of
 each writer and lineage, which is correct for both kinds, so they need not know of shards.
+
+That takes some hundred bytes for each shard, so a cookie gets a *summary* instead. In place of the heads of shards,
+it names their *sources*: the members whose replicas issued them. A replica's version vector only grows, so what the
+sources hold later covers those heads.
 """
 
 from __future__ import annotations
@@ -17,12 +21,15 @@ from ..keyspaces.placement import ShardId
 from ..kv.reads import ISSUER_RUN_OFFSET
 from ..limits import SHARD_REPLICAS_MAX, TOKEN_HEADS_MAX
 from ..replica.vector_checkpoints import CHECKPOINT_LINEAGE
+from ..types import NodeId
 from ..wire.fields import Counter, Head
 
 SCOPE_BYTES = 10
 NODE_PREFIX_BYTES = 8
 NODE_ID_BYTES = 32
 SCOPED_WRITER_BYTES = (SCOPE_BYTES + NODE_PREFIX_BYTES, SCOPE_BYTES + NODE_ID_BYTES)
+SOURCE_SCOPE = b"\xffsource of"
+"""Takes the place of the shard in the item that names a source. No keyspace id begins like this."""
 
 ScopedHead = tuple[bytes, int, int]
 """A head whose writer includes the shard."""
@@ -47,6 +54,28 @@ def heads_of_shard(shard: ShardId, token: Iterable[ScopedHead]) -> list[ScopedHe
     """Return the heads of a token that a replica of `shard` must wait for."""
     scope = _scope_of(shard)
     return [head for head in token if head[0].startswith(scope)]
+
+
+def heads_by_shard(token: Iterable[ScopedHead]) -> dict[ShardId, list[ScopedHead]]:
+    """Group the heads of a token by shard."""
+    parts: dict[bytes, list[ScopedHead]] = {}
+    for head in token:
+        parts.setdefault(head[0][:SCOPE_BYTES], []).append(head)
+    return {_shard_of(scope): part for scope, part in parts.items()}
+
+
+def source_item(node: bytes) -> ScopedHead:
+    """Return the item that names a member as a source of a summary."""
+    return SOURCE_SCOPE + node[:NODE_PREFIX_BYTES], 0, 0
+
+
+def without_sources(token: Iterable[ScopedHead]) -> list[ScopedHead]:
+    return [head for head in token if not head[0].startswith(SOURCE_SCOPE)]
+
+
+def issuers_of(heads: Iterable[Head]) -> set[NodeId]:
+    """Return the members whose replicas have issued these version vectors."""
+    return {NodeId(node) for node, lineage, _ in heads if lineage >= ISSUER_RUN_OFFSET}
 
 
 def unscope_heads(heads: Iterable[ScopedHead], known_nodes: Iterable[bytes]) -> list[Head]:
@@ -90,7 +119,7 @@ def shards_to_prune(token: Sequence[ScopedHead]) -> dict[ShardId, list[ScopedHea
     for head in token if parts else ():
         if (scope := head[0][:SCOPE_BYTES]) in parts:
             parts[scope].append(head)
-    return {(int.from_bytes(part[:8], "big"), int.from_bytes(part[8:], "big")): parts[part] for part in parts}
+    return {_shard_of(scope): part for scope, part in parts.items()}
 
 
 def prune_heads(heads: list[ScopedHead], checkpointed: Mapping[tuple[bytes, int], int]) -> list[ScopedHead]:
@@ -107,6 +136,10 @@ def prune_heads(heads: list[ScopedHead], checkpointed: Mapping[tuple[bytes, int]
         *((writer, lineage, 0) for lineage, writer in latest[-SHARD_REPLICAS_MAX:]),
         *(head for head in heads if head[1] < ISSUER_RUN_OFFSET and head[2] > checkpointed.get(head[:2], -1)),
     ]
+
+
+def _shard_of(scope: bytes) -> ShardId:
+    return int.from_bytes(scope[:8], "big"), int.from_bytes(scope[8:], "big")
 
 
 def _scope_of(shard: ShardId) -> bytes:

@@ -13,22 +13,15 @@ from typing import Any
 from peernode.protocol.errors import RequestError
 from peernode.protocol.features.sharding.replicas.supervisor import placement_of
 from peernode.protocol.keyspaces.definitions import KeyspaceDefinition
-from peernode.protocol.tokens.session import join_heads
 
 from ...api.api import Api
-from ...api.data.kv import KvGet, KvMput, KvPut, KvToken
+from ...api.data.kv import KvGet, KvMput, KvPut
 from ...api.rpc_types import KeyParams, Params, Responder
-from ...api.session_tokens import (
-    MethodFunction,
-    SessionHeads,
-    ShardOutcome,
-    decode_session_token,
-    encode_token,
-)
+from ...api.session_tokens import MethodFunction
 from ...api.subscriptions import NotificationSink
 from ...method_table import AT_KEY, METHOD_TABLE
-from .routing import ROUTER
 from .sessions import ShardedRequest
+from .tokens import with_summaries
 
 
 def with_shards(name: str, unsharded: MethodFunction) -> MethodFunction | None:
@@ -37,7 +30,7 @@ def with_shards(name: str, unsharded: MethodFunction) -> MethodFunction | None:
     The function that `MethodSpec.sharded` names takes the keyspace's definition after the `Api`.
     """
     spec = METHOD_TABLE[name]
-    all_keyspaces = load_function(spec.all_keyspaces) if spec.all_keyspaces else None
+    all_keyspaces = with_summaries(name, load_function(spec.all_keyspaces)) if spec.all_keyspaces else None
     if not spec.sharded:
         return all_keyspaces
     sharded = partial(run_at_key, name) if spec.sharded == AT_KEY else load_function(spec.sharded)
@@ -53,7 +46,7 @@ def with_shards(name: str, unsharded: MethodFunction) -> MethodFunction | None:
         else:
             sharded(api, definition, params, respond, sink)
 
-    return method
+    return with_summaries(name, method)
 
 
 def load_function(path: str) -> Callable[..., None]:
@@ -92,11 +85,3 @@ def run_at_key(
     assert isinstance(params, Params)
     shard = (definition.id, placement_of(definition).shard_of(params.key))
     ShardedRequest(api, method, params, respond, sink).run_on(shard, params)
-
-
-def token(api: Api, params: KvToken, respond: Responder[Any], _: NotificationSink) -> None:
-    """Respond with a session token that covers `after`, and all that this node's clients have seen of any shard."""
-    session = decode_session_token(params.after) if params.after else None
-    sent = session.shards if isinstance(session, SessionHeads) else []
-    heads = join_heads(sent, ROUTER.get(api).seen_heads())
-    respond(ShardOutcome({"token": encode_token(api, heads)}, heads))

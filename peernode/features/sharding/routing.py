@@ -25,8 +25,9 @@ from peernode.protocol.features.sharding.replicas.messages import ReplicaState
 from peernode.protocol.features.sharding.replicas.supervisor import placement_of
 from peernode.protocol.keyspaces.definitions import KeyspaceDefinition
 from peernode.protocol.keyspaces.placement import ShardId
+from peernode.protocol.membership.table import GONE_STATES
 from peernode.protocol.outcomes import Done
-from peernode.protocol.tokens.session import ScopedHead, join_heads, scope_heads, unscope_heads
+from peernode.protocol.tokens.session import ScopedHead, issuers_of, scope_heads, unscope_heads
 from peernode.protocol.wire.fields import Head
 
 from ...api.access.forwarding import Caller, check_caller
@@ -145,20 +146,27 @@ class ServiceRouter:
 
         run_service(view, call, on_outcome)
 
-    def seen_heads(self) -> list[ScopedHead]:
-        """Return token heads that cover every write to a shard that a client of this node may have seen."""
+    def seen_vectors(self) -> list[tuple[ShardId, list[Head]]]:
+        """Return version vectors that cover every write to a shard that a client of this node may have seen.
+
+        Those of members that are gone are left out, because this node's own reads no longer wait for them either.
+        """
         node = self._api.node
-        local = [
+        present = {member.node for member in node.members.values() if member.state not in GONE_STATES}
+        present.add(node.node_id)
+        vectors = [
+            (shard, heads) for shard, heads in self._last_heads.items() if issuers_of(heads) <= present
+        ]
+        vectors += [
             (shard, node.store_of(replica).token_heads)
             for shard, replica in node.shards.replicas.items()
             if not replica.is_retained
         ]
-        vectors = [
-            shard_heads
-            for shard_heads in (*self._last_heads.items(), *local)
-            if any(head for _, _, head in shard_heads[1])
+        return [
+            (shard, heads)
+            for shard, heads in vectors
+            if shard[0] in node.shards.definitions and any(head for _, _, head in heads)
         ]
-        return join_heads(*(token_heads_of(self._api, shard, heads) for shard, heads in vectors))
 
     def _route(
         self, shard: ShardId, call: ServiceCall, respond: ShardResponder, at_primary: bool, is_long_poll: bool
