@@ -19,6 +19,7 @@ from _thread import allocate_lock, start_new_thread
 from collections.abc import Callable
 from errno import EBADF
 from socket import AF_UNIX, socket
+from stat import S_ISSOCK
 from typing import Generic, TypeVar
 from weakref import WeakSet
 
@@ -28,7 +29,7 @@ ProcessId = tuple[int, int]
 """Identifies a process: (PID, number of forks since this module was imported)."""
 
 Inode = tuple[int, int]
-"""Identifies an open file or socket: (device, inode number)."""
+"""Identifies a socket: (device, inode number)."""
 
 InterruptibleSleep = Callable[[float], bool]
 """Sleeps for the given seconds and returns True. Returns False immediately if the worker should stop."""
@@ -72,14 +73,14 @@ class OwnedSocket(socket):
 
 
 def inode_of(fd: int) -> Inode | None:
-    """Return what a descriptor refers to, or None if it is closed."""
+    """Return the socket that a descriptor refers to, or None if it is closed or is another kind of file."""
     try:
         status = os.fstat(fd)
     except OSError as error:
         if error.errno != EBADF:  # A signal handler may raise `TimeoutError`.
             raise
         return None
-    return status.st_dev, status.st_ino
+    return (status.st_dev, status.st_ino) if S_ISSOCK(status.st_mode) else None
 
 
 def is_disowned(sock: socket) -> bool:
