@@ -5,9 +5,11 @@ import pytest
 
 import peernode
 from peernode.client import TimedOut
+from peernode.protocol.versions import TOKEN_SUMMARIES_SINCE
 
 from ...waiting import DEADLINE_S, wait_until
 from ..harness.daemons import cut
+from ..harness.patched_daemon import patched
 
 COOKIE_BYTES_MAX = 2048
 KEYS = [b"%d" % number for number in range(200)]
@@ -91,3 +93,17 @@ def test_short_token_is_not_trusted_without_its_members(zoned):
         cluster.put("cart", "newest", keyspace=keyspace)
     wait_until(lambda: any(member["state"] == "dead" for member in zoned.c.members()))
     assert zoned.b.token(after=zoned.c.token())
+
+
+def test_no_summary_while_a_member_would_ignore_it(daemons):
+    """During a rolling upgrade, a token lists the shards, however long that makes it."""
+    older = patched(
+        f"from peernode.protocol import versions\nversions.PROTOCOL_MAX = {TOKEN_SUMMARIES_SINCE - 1}"
+    )
+    a = daemons("a").start()
+    with a.connect() as node:
+        node.create_keyspace("big", shards=32, replicas=1)
+        node.put_many(dict.fromkeys(KEYS, b""), keyspace="big")
+        assert len(node.token()) <= COOKIE_BYTES_MAX
+        daemons("old").start("--seed", a.address, "--tag", "weight=0", prefix=older)
+        wait_until(lambda: len(node.token()) > COOKIE_BYTES_MAX)
