@@ -26,8 +26,8 @@ from ..clock import HybridClock
 from ..config import Config
 from ..core.turn import Turn
 from ..errors import Outcome, RequestError
-from ..kv.idempotency import REUSED_ID
 from ..limits import TXN_TASKS_MAX
+from ..request_digests import REUSED_ID
 from ..types import FullKey, NodeId
 from .batching import is_batchable, merge_tasks, overwrite_bases, split_into_batches, timestamp_offsets
 from .coordinator_txn_state import ActiveTask, Attempt, VoteCount, build_ops

@@ -9,7 +9,7 @@ An id stays as the client sent it while a member lacks `SEALED_IDS_SINCE`, becau
 
 from __future__ import annotations
 
-from ..kv.idempotency import DIGEST_BYTES, digest_of
+from ..request_digests import DIGEST_BYTES, digest_of
 from .request_types import TxnTask
 
 SEAL = b"\xffpn/seal"

@@ -10,7 +10,6 @@ from __future__ import annotations
 
 import zlib
 from collections import OrderedDict
-from hashlib import blake2b
 from heapq import heapify, heappop, heappush
 from itertools import count
 from typing import assert_never
@@ -24,23 +23,12 @@ from ..core.turn import Turn
 from ..errors import RequestError
 from ..inputs import Delete, Put, PutMany
 from ..limits import REQUEST_ITEMS_KEPT_MAX, REQUESTS_KEPT_MS
+from ..request_digests import REUSED_ID, digest_of
 from ..types import FullKey
 
 REQUEST_RECORD = "request"
 COMPRESSED_ENTRIES_MIN = 8
 """A result with this many entries is compressed in memory. Those of one batch differ in little but their keys."""
-DIGEST_BYTES = 16
-
-REUSED_ID = RequestError(
-    "invalid",
-    "nothing was written: the request_id belongs to an earlier request with other content",
-    "use a new request_id for each write, and repeat one only to retry exactly the same request",
-)
-
-
-def digest_of(content: object) -> bytes:
-    """Return a hash of a value that MessagePack can encode."""
-    return blake2b(msgspec.msgpack.encode(content), digest_size=DIGEST_BYTES).digest()
 
 
 def write_digest(write: Put | PutMany | Delete) -> bytes:

@@ -297,9 +297,9 @@ def test_protocol_violation_closes_the_link(case: str) -> None:
 
 def test_a_message_of_another_version_names_both_ranges() -> None:
     """The close message lists both version ranges and is sent to the peer, so both nodes can log it."""
-    (disconnect,) = effects_of(linked(B).receive(B, B.envelope(HEARTBEAT, version=10)), Disconnect)
+    (disconnect,) = effects_of(linked(B).receive(B, B.envelope(HEARTBEAT, version=11)), Disconnect)
     assert disconnect.detail == (
-        "received a message of version 10: this node speaks protocol versions 1 to 9, "
+        "received a message of version 11: this node speaks protocol versions 1 to 10, "
         "the peer said it speaks 1 to 4"
     )
 

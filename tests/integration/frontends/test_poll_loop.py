@@ -34,6 +34,7 @@ async def test_client_that_is_woken_at_the_stop_does_not_use_the_closed_loop() -
                 await trio.testing.wait_all_tasks_blocked()
                 server.resume_later(WokenClient())
                 nursery.cancel_scope.cancel()
+            assert b"is stopping" in theirs.recv(1000)
             assert theirs.recv(1) == b""
 
 
