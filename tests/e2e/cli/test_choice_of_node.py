@@ -8,6 +8,7 @@ from pathlib import Path
 
 import pytest
 
+from peernode import Cluster
 from peernode.client import NoDaemon, find_socket
 from peernode.sandbox import ClusterError, LocalCluster
 from peernode.system import daemon_registry, socket_group
@@ -53,6 +54,8 @@ def test_cluster_up_captures_no_client_of_a_real_node(own: Daemons, sandbox: Loc
     assert "n1 of dev, web of dev" in refused.stderr and "--node" in refused.stderr
     with pytest.raises(NoDaemon, match="different clusters"):
         find_socket(cluster="dev")
+    with Cluster() as pool, pytest.raises(NoDaemon, match="different clusters"):
+        pool.put("key", "value")
     assert find_socket(node="web") == real
 
     web.terminate()

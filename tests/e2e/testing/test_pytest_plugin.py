@@ -180,6 +180,70 @@ def test_a_client_of_conftest(project: Project, daemons: Daemons, options: tuple
         assert client.get("flag") is None
 
 
+def test_no_client_reaches_a_foreign_socket(project: Project, daemons: Daemons) -> None:
+    """Whichever way a test names the developer's daemon, each form of the client and the command refuse it."""
+    own = daemons("own").start()
+    project.variables |= {"OWN_SOCKET": str(own.directory / "sock"), "OWN_HOME": str(daemons.home)}
+    tests = """
+        import asyncio, os, subprocess, sys
+        import peernode, pytest
+
+        SOCKET = os.environ["OWN_SOCKET"]
+        refused = lambda: pytest.raises(peernode.NoDaemon, match="have not started")
+
+        def test_blocking():
+            with refused():
+                peernode.connect_sync(SOCKET).put("key", "value")
+
+        def test_async():
+            async def put():
+                async with peernode.connect(SOCKET) as client:
+                    await client.put("key", "value")
+            with refused():
+                asyncio.run(put())
+
+        def test_pooled():
+            with peernode.Cluster([SOCKET], timeout_s=1) as pool, pytest.raises(peernode.PeernodeError):
+                pool.put("key", "value")
+
+        def test_other_home(monkeypatch):
+            monkeypatch.setenv("PEERNODE_HOME", os.environ["OWN_HOME"])
+            with refused():
+                peernode.connect_sync(node="own").put("key", "value")
+
+        def test_command():
+            command = [sys.executable, "-m", "peernode", "set", "key", "value", "--socket", SOCKET]
+            assert b"have not started" in subprocess.run(command, capture_output=True).stderr
+    """
+    project.run(tests, expected="5 passed")
+    with own.connect() as client:
+        assert client.get("key") is None
+
+
+def test_a_named_client_of_an_imported_module(project: Project, daemons: Daemons) -> None:
+    """A module that conftest.py imports cannot write to the developer's node, even before the plugin is loaded."""
+    _, two = daemons.start(["one", "two"])
+    project.variables["PEERNODE_HOME"] = str(daemons.home)
+    project.write("shop.py", "import peernode\npeernode.connect_sync(node='two').put('key', 'value')")
+    project.write("conftest.py", f"import shop\n{PLUGIN}")
+    project.run("def test_nothing(): pass", expected="Add `-p peernode.pytest_plugin`")
+    with two.connect() as client:
+        assert client.get("key") is None
+
+
+def test_waits_end_under_a_frozen_clock(project: Project) -> None:
+    """Nodes start, and `wait_until` times out, while freezegun has stopped the application's clocks."""
+    tests = """
+        import freezegun, peernode.testing, pytest
+
+        def test_frozen():
+            with freezegun.freeze_time("2030-01-01"), peernode.testing.TemporaryCluster(1) as cluster:
+                with pytest.raises(peernode.TimedOut, match="the condition"):
+                    cluster.wait_until(lambda: False, timeout_s=0.1)
+    """
+    project.run(tests, expected="1 passed")
+
+
 def test_only_tickets_of_the_tests_work(project: Project, daemons: Daemons) -> None:
     """No client, tunnel or node redeems a ticket of the developer's cluster. That of any test's node works."""
     with daemons("own").start().connect() as own:
