@@ -6,6 +6,7 @@ import time
 from collections.abc import Iterable
 
 from ..client import Client, PeernodeError
+from ..system.boot_clock import monotonic_s
 from .errors import ClusterError
 from .node import SandboxNode
 from .process import POLL_S
@@ -26,10 +27,10 @@ def add_user(member: Client, name: str) -> None:
 
 def await_filled(state: SandboxState, leaves: Iterable[SandboxNode], timeout_s: float) -> None:
     """Wait until each leaf has received the keys of its grants. Raises ClusterError on timeout."""
-    until_s = time.monotonic() + timeout_s
+    until_s = monotonic_s() + timeout_s
     for leaf in leaves:
         with leaf.connect() as client:
             while reason := client.status()["first_sync"]:
-                if time.monotonic() > until_s:
+                if monotonic_s() > until_s:
                     raise ClusterError(f"{leaf.name}: {reason}", hint=state.command(f"logs {leaf.name}"))
                 time.sleep(POLL_S)

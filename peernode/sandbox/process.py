@@ -18,6 +18,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from ..system import daemon_registry
+from ..system.boot_clock import monotonic_s
 
 POLL_S = 0.01
 INTERRUPTS = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
@@ -142,10 +143,10 @@ def terminate(processes: Iterable[DetachedProcess], timeout_s: float) -> list[De
 
 def await_exit(processes: Iterable[DetachedProcess], timeout_s: float) -> list[DetachedProcess]:
     """Wait up to `timeout_s` for the processes to exit. Return those that are still alive."""
-    until_s = time.monotonic() + timeout_s
+    until_s = monotonic_s() + timeout_s
     remaining = list(processes)
     pause_s = POLL_S / 10  # a killed process ends within milliseconds
-    while remaining and time.monotonic() < until_s:
+    while remaining and monotonic_s() < until_s:
         for process in [process for process in remaining if not process.is_alive]:
             remaining.remove(process)
             _reap(process.pid)

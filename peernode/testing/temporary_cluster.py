@@ -14,6 +14,7 @@ from ..client import Client, Closed, PeernodeError, TimedOut
 from ..client.calls.requests import Duration, seconds
 from ..client.connect import patience_for
 from ..sandbox import ClusterError, LocalCluster, NodeView
+from ..system.boot_clock import monotonic_s
 from .keeper import CLUSTER, Keeper
 
 __tracebackhide__ = True  # pytest shows the line of the test instead
@@ -172,14 +173,14 @@ class TemporaryCluster:
             raise ClusterError(
                 f"the condition must be a function, not {condition!r}", code="invalid", hint=hint
             )
-        return _wait(condition, "the condition to hold", time.monotonic(), seconds(timeout_s))
+        return _wait(condition, "the condition to hold", monotonic_s(), seconds(timeout_s))
 
     def wait_converged(self, timeout_s: Duration = WAIT_S) -> None:
         """Wait until the running nodes see each other as alive, and each has every write that any has now.
 
         Dead and paused nodes are left out. Raises `TimedOut`, which a partition between running nodes always causes.
         """
-        began_s, limit_s = time.monotonic(), seconds(timeout_s)
+        began_s, limit_s = monotonic_s(), seconds(timeout_s)
         running = {node["name"]: node for node in self._cluster.nodes() if node["state"] == "running"}
 
         def wait(condition: Callable[[], T | None], goal: str) -> T:
@@ -245,7 +246,7 @@ def _wait(condition: Callable[[], T | None], goal: str, began_s: float, timeout_
             if not error.retryable:
                 raise
             cause = error
-        if time.monotonic() - began_s > timeout_s:
+        if monotonic_s() - began_s > timeout_s:
             reason = f": {cause.message}" if cause else ""
             raise TimedOut(f"waited {timeout_s:g} s for {goal}{reason}") from cause
         time.sleep(WAIT_POLL_S)
