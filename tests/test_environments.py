@@ -21,23 +21,26 @@ def run(*command, **variables):
     assert result.returncode == 0, result.stdout + result.stderr
 
 
+def install_python(directory, version):
+    run("micromamba", "create", "-q", "-y", "-p", directory, "-c", "conda-forge", f"python={version}")
+    return directory / "bin/python3"
+
+
 @pytest.mark.skipif(not HAS_MICROMAMBA, reason="micromamba is not installed")
 @pytest.mark.parametrize("version", [*SUPPORTED, pytest.param("3", id="newest")])
 def test_the_demo_runs_in_a_fresh_clone(tmp_path, version):
     """`bin/peernode demo` installs the pinned dependencies of the last commit, and succeeds."""
-    run(
-        "micromamba",
-        "create",
-        "-q",
-        "-y",
-        "-p",
-        tmp_path / "python",
-        "-c",
-        "conda-forge",
-        f"python={version}",
-    )
+    python = install_python(tmp_path / "python", version)
     run("git", "clone", "-q", ".", tmp_path / "clone")
-    run(tmp_path / "clone/bin/peernode", "demo", PEERNODE_PYTHON=str(tmp_path / "python/bin/python3"))
+    run(tmp_path / "clone/bin/peernode", "demo", PEERNODE_PYTHON=str(python))
+
+
+@pytest.mark.skipif(not HAS_MICROMAMBA, reason="micromamba is not installed")
+def test_signals_leave_no_lock_held_on_python_3_14(tmp_path):
+    """There, a handler's exception can interrupt a `with` statement after it has acquired a plain lock."""
+    python = install_python(tmp_path / "python", "3.14")
+    run("git", "clone", "-q", ".", tmp_path / "clone")
+    run(tmp_path / "clone/bin/test", "tests/e2e/client/test_interrupted.py", PEERNODE_PYTHON=str(python))
 
 
 def test_the_oldest_dependencies_suffice():

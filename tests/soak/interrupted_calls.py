@@ -156,6 +156,25 @@ def locks(node: peernode.Client, breaks: int) -> None:
     wait_until(lambda: len(sys._current_frames()) == 1, what="all threads to end")
 
 
+def entries(node: peernode.Client, breaks: int) -> None:
+    """Check that the connection's lock is not left held if it is entered with a call, as Python 3.14 does."""
+    lock = node._channels.call_channel()._connection._lock
+
+    def enter_and_leave() -> None:
+        for _ in range(1000):
+            lock.__enter__()
+            lock.__exit__(None, None, None)
+
+    alarm = Alarm(lambda frame: frame.f_code is enter_and_leave.__code__ or is_in_peernode(frame))
+    while alarm.count < breaks:
+        with alarm.within(0.0001):
+            enter_and_leave()
+    other = threading.Thread(target=node.get, args=["key"], daemon=True)
+    other.start()
+    other.join(DEADLINE_S)
+    assert not other.is_alive(), "another thread cannot use it"
+
+
 async def tasks(path: Path, breaks: int) -> None:
     """Check that async calls after an interrupted call get their own responses.
 
@@ -185,6 +204,7 @@ PROGRAMS: dict[str, Callable[[Path, int], None]] = {
     "near-threads": lambda path, breaks: threads(peernode.connect_sync(path, near=1 << 20), breaks),
     "watch": lambda path, breaks: watch(peernode.connect_sync(path), breaks),
     "locks": lambda path, breaks: locks(peernode.connect_sync(path), breaks),
+    "entries": lambda path, breaks: entries(peernode.connect_sync(path), breaks),
     "asyncio": lambda path, breaks: anyio.run(tasks, path, breaks, backend="asyncio"),
     "trio": lambda path, breaks: anyio.run(tasks, path, breaks, backend="trio"),
 }

@@ -13,7 +13,10 @@ from ..harness.old_releases import ROOT
 
 @pytest.mark.parametrize(
     "program",
-    [pytest.param(name, marks=() if name == "threads" else pytest.mark.long) for name in PROGRAMS],
+    [
+        pytest.param(name, marks=() if name in ("threads", "entries") else pytest.mark.long)
+        for name in PROGRAMS
+    ],
 )
 def test_client_stays_usable_after_a_signal(program: str) -> None:
     """An interrupted call raises only the signal handler's exception, and the client remains usable."""

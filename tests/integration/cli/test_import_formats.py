@@ -20,7 +20,7 @@ from peernode.client import limits as client_limits
 from peernode.client.calls.requests import RpcRequest, milliseconds
 from peernode.client.transport.channel import Channel
 from peernode.frontends.params import parse_params
-from peernode.limits import MESSAGE_BYTES_MAX
+from peernode.limits import LIST_ELEMENTS_MAX, MESSAGE_BYTES_MAX, MESSAGE_VALUES_MAX
 from peernode.protocol import expiry_encoding, limits
 from peernode.protocol.inputs import PutMany
 from peernode.protocol.kv.write_validation import check_write
@@ -38,6 +38,8 @@ def test_client_limits_match_daemon_limits() -> None:
         limits.TTL_MS_MAX,
         MESSAGE_BYTES_MAX,
     )
+    assert client_limits.LIST_ELEMENTS_MAX == LIST_ELEMENTS_MAX
+    assert client_limits.REQUEST_VALUES_MAX == MESSAGE_VALUES_MAX
     assert client_limits.TIME_MS_MAX == expiry_encoding.TIME_MS_MAX
     assert bulk.BATCH_ITEMS_MAX <= limits.BATCH_ITEMS_MAX
     assert bulk.KEYS_MAX <= limits.SCAN_ITEMS_MAX
