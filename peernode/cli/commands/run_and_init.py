@@ -179,7 +179,8 @@ def check_memory(context: click.Context, parameter: click.Parameter, size: int |
     flag_value="127.0.0.1",
     metavar="[HOST:PORT]",
     help="Serve health probes, metrics, keys and the dashboard over HTTP on this address, "
-    "or on 127.0.0.1:7750 if it is omitted. Default: off.",
+    "or on 127.0.0.1:7750 if it is omitted. Other Unix users need --socket-group, a password or the token. "
+    "Default: off.",
 )
 @click.option(
     "--http-token-file",
