@@ -41,6 +41,7 @@ from peernode.protocol.limits import (
 )
 from peernode.protocol.outcomes import KeyspaceCreated
 from peernode.protocol.types import LinkId
+from peernode.protocol.versions import PROTOCOL_MAX
 from peernode.protocol.wire.frames import HEADER
 from peernode.protocol.wire.hello import EstablishedLink
 
@@ -63,7 +64,9 @@ class Cluster:
             for other, peer in enumerate(self.rigs.values()):
                 if peer is not rig:
                     rig.links[peer.name] = LinkId(other)
-                    established = EstablishedLink(peer.keys.node_id, 2, (1, 2), 1, 0, False, (0, b""))
+                    established = EstablishedLink(
+                        peer.keys.node_id, PROTOCOL_MAX, (1, PROTOCOL_MAX), 1, 0, False, (0, b"")
+                    )
                     dialled = f"{peer.name}:1" if number < other else None
                     self.handle(
                         rig, LinkUp(LinkId(other), established, dialled, credential=peer.keys.credential)

@@ -23,6 +23,7 @@ from peernode.protocol.membership.record import Heartbeat
 from peernode.protocol.outcomes import BarrierPassed, Done, KeyAbsent, TicketCreated, TicketRedeemed, Written
 from peernode.protocol.replica.entry import WireEntry, version_text
 from peernode.protocol.replica.messages import Batch
+from peernode.protocol.versions import PROTOCOL_MAX
 from peernode.protocol.wire.hello import Confirm
 
 from ..sim.cluster.fakes import Authority
@@ -264,7 +265,10 @@ VIOLATIONS: dict[str, tuple[CloseReason, Callable[[], list[bytes]]]] = {
         lambda: [B.envelope(Batch(7, 1, 1, [WireEntry(2, 5, b"k", 5, b"")]))],
     ),
     "a batch that ends before it begins": (CloseReason.MALFORMED, lambda: [B.envelope(Batch(7, 2, 1, []))]),
-    "another version": (CloseReason.UNSUPPORTED_VERSION, lambda: [B.envelope(HEARTBEAT, version=5)]),
+    "another version": (
+        CloseReason.UNSUPPORTED_VERSION,
+        lambda: [B.envelope(HEARTBEAT, version=PROTOCOL_MAX + 1)],
+    ),
     "another cluster": (CloseReason.WRONG_CLUSTER, lambda: [FOREIGN.envelope(HEARTBEAT)]),
     "a forged signature": (CloseReason.BAD_SIGNATURE, lambda: [IMPOSTOR.envelope(HEARTBEAT)]),
     "a message of another member": (CloseReason.NOT_A_MEMBER, lambda: [C.envelope(HEARTBEAT)]),
@@ -297,10 +301,10 @@ def test_protocol_violation_closes_the_link(case: str) -> None:
 
 def test_a_message_of_another_version_names_both_ranges() -> None:
     """The close message lists both version ranges and is sent to the peer, so both nodes can log it."""
-    (disconnect,) = effects_of(linked(B).receive(B, B.envelope(HEARTBEAT, version=11)), Disconnect)
+    (disconnect,) = effects_of(linked(B).receive(B, B.envelope(HEARTBEAT, version=99)), Disconnect)
     assert disconnect.detail == (
-        "received a message of version 11: this node speaks protocol versions 1 to 10, "
-        "the peer said it speaks 1 to 4"
+        f"received a message of version 99: this node speaks protocol versions 1 to {PROTOCOL_MAX}, "
+        f"the peer said it speaks 1 to {PROTOCOL_MAX}"
     )
 
 

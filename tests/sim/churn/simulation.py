@@ -86,7 +86,7 @@ class ChurnCluster:
 
     def visit(self, rig: Rig) -> None:
         """Simulate a new node that joins through `rig`, writes one key and leaves."""
-        visitor, link = Peer(f"v{next(self._visitors)}", version=5), LinkId(next(self._ids))
+        visitor, link = Peer(f"v{next(self._visitors)}"), LinkId(next(self._ids))
         row = WireEntry(1, DEFAULT, visitor.name.encode(), (EPOCH_MS + int(self.now_s * 1000)) << 16, b"")
         self.handle(rig, LinkUp(link, visitor.established(), None, False, visitor.keys.credential))
         self.handle(

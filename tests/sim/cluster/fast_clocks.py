@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-from peernode.protocol.versions import PROTOCOL_MAX
-
 from .checks import require
 from .hosts import Host, Plan
 from .simulation import POLL_S, Swarm
@@ -24,7 +22,6 @@ class FastClocks(Swarm):
     def __init__(self, seed: int) -> None:
         plan = Plan(
             nodes=3 + seed % 3,
-            protocol=PROTOCOL_MAX,
             faults_s=AGREED_S + 12,
             quiet_s=15,
             writes_per_s=6,

@@ -28,7 +28,6 @@ from peernode.protocol.keyspaces.definitions import SIBLINGS_KEYSPACE, KeyspaceD
 from peernode.protocol.keyspaces.policies import FWW, MANUAL
 from peernode.protocol.kv.conflicts.siblings import MergedEntry, version_prefix
 from peernode.protocol.outcomes import KeyspaceCreated, Written
-from peernode.protocol.versions import PROTOCOL_MAX
 
 from . import faults
 from .checks import Violation, require
@@ -239,7 +238,6 @@ def purge_plan(seed: int) -> Plan:
     """Return the faults of `gc_plan`, with few writes to the default keyspace."""
     return replace(
         gc_plan(seed),
-        protocol=PROTOCOL_MAX,
         writes_per_s=2,
         tied=0,
         tombstones_kept=seed // 4 % 2,

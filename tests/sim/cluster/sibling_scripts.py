@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from peernode.protocol.keyspaces.policies import MANUAL
-from peernode.protocol.versions import PROTOCOL_MAX
 
 from ..mutation import noop
 from .checks import require
@@ -19,7 +18,7 @@ class Script(ScriptedCluster):
     """Three nodes with a keyspace, on which `clients` write only when they are told to."""
 
     def __init__(self, policy: str = MANUAL, **changes: int) -> None:
-        super().__init__(3, protocol=PROTOCOL_MAX, **changes)
+        super().__init__(3, **changes)
         self.clients = self.watchers = PurgeClients(self, policy)
         self.clients.step = noop
         history, self.checks = self.checks._history, PurgeChecker(self, self.clients)

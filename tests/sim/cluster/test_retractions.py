@@ -16,7 +16,6 @@ from peernode.protocol.limits import RETRACTIONS_MAX, TOMBSTONE_AGE_S
 from peernode.protocol.recovery.future_rewrite import FutureRewrite
 from peernode.protocol.replica import held_seqs
 from peernode.protocol.replica.retractions import Retractions
-from peernode.protocol.versions import PROTOCOL_MAX
 
 from ..mutation import caught_by, mutants_of, noop, scripts_of, wrap
 from .checks import require
@@ -29,7 +28,7 @@ RESTARTS = RETRACTIONS_MAX + 2
 
 class Script(ScriptedCluster):
     def __init__(self) -> None:
-        super().__init__(protocol=PROTOCOL_MAX, tombstone_age_s=TOMBSTONE_AGE_S, steps_max=10**6)
+        super().__init__(tombstone_age_s=TOMBSTONE_AGE_S, steps_max=10**6)
 
     def restart(self, *hosts: Host, skew_ms: int = 0) -> None:
         """Restart nodes with other clocks. A time service sets a fast one back, or it would look stale."""

@@ -10,7 +10,6 @@ from peernode.protocol.inputs import Received, WaitForHeads
 from peernode.protocol.links.peer import TransferClock
 from peernode.protocol.outcomes import Done
 from peernode.protocol.replica.stand_ins import StandIns
-from peernode.protocol.versions import PROTOCOL_MAX
 
 from ..mutation import caught_by, mutants_of, noop, scripts_of
 from .checks import require
@@ -27,7 +26,7 @@ class Upload(ScriptedCluster):
 
     def __init__(self, nodes: int, hubs: int, chunks: int, tombstone_age_s: float = 600.0) -> None:
         self.site, self.sent_bytes, self._busy_until_s = None, 0, 0.0
-        super().__init__(nodes, protocol=PROTOCOL_MAX, tombstone_age_s=tombstone_age_s)
+        super().__init__(nodes, tombstone_age_s=tombstone_age_s)
         self.write_everywhere()
         self.hubs, site, self.chunks = self.nodes[:hubs], self.nodes[-1], chunks
         self.isolate(site)

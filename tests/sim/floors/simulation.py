@@ -17,7 +17,6 @@ from peernode.protocol.commit.request_types import ReadSnapshot
 from peernode.protocol.inputs import CreateKeyspace, LinkUp, QuorumRead, SetVoters
 from peernode.protocol.membership.table import MemberState
 from peernode.protocol.outcomes import KeyspaceCreated
-from peernode.protocol.versions import PROTOCOL_MAX
 
 from ..cluster import faults
 from ..cluster.checks import InvariantChecker, Violation, require
@@ -60,7 +59,6 @@ class FloorSwarm(Swarm):
         witnesses = tuple(name for name, role in self.roles.items() if role == "w")
         plan = FloorPlan(
             len(self.roles),
-            protocol=PROTOCOL_MAX,
             steps_max=2_000_000,
             witnesses=witnesses,
             **settings | changes,

@@ -19,7 +19,6 @@ from peernode.protocol.keyspaces.definitions import DEFAULT_KEYSPACE, define
 from peernode.protocol.outcomes import Done
 from peernode.protocol.replica.stand_ins import StandIns
 from peernode.protocol.tokens.session import join_heads
-from peernode.protocol.versions import PROTOCOL_MAX
 
 from ..cluster.checks import require
 from ..cluster.scripted import ScriptedCluster
@@ -211,7 +210,7 @@ def writer_returns_at_once():
 
 def row_arrives_below_an_announced_one(*, closes_gap=False):
     """The holder gains an earlier row, which changes neither its head nor its highest number of the writer."""
-    cluster = ScriptedCluster(3, protocol=PROTOCOL_MAX)
+    cluster = ScriptedCluster(3)
     holder, other, writer = cluster.nodes
     cluster.crash(writer)
     cluster.deliver_after_gap(holder, writer)

@@ -21,7 +21,6 @@ from peernode.protocol.inputs import CreateKeyspace
 from peernode.protocol.lifecycle.users import ChangeAccess
 from peernode.protocol.node import Node
 from peernode.protocol.types import LinkId, NodeId
-from peernode.protocol.versions import PROTOCOL_MAX
 
 from ..cluster.checks import InvariantChecker, require
 from ..cluster.fakes import Authority, Disk, FakeKeys
@@ -78,7 +77,6 @@ class Fleet(Swarm):
         plan = Plan(
             nodes=members,
             faults_s=0,
-            protocol=PROTOCOL_MAX,
             tombstones_kept=tombstones_kept,
             tombstone_age_s=GC_AGE_S,
             sync_rows_max=16,

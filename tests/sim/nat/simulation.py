@@ -27,7 +27,6 @@ from peernode.protocol.membership.table import MemberState
 from peernode.protocol.network_profile import DEAD_AFTER_S, Network
 from peernode.protocol.outcomes import KeyspaceCreated, Written
 from peernode.protocol.types import LinkId
-from peernode.protocol.versions import PROTOCOL_MAX
 from peernode.protocol.wire.hello import EstablishedLink
 
 from ..cluster import faults
@@ -48,7 +47,7 @@ PACKET_BYTES = 126
 
 def quiet_plan(layout, profiles="", **changes):
     """Return a plan without random faults. `profiles` has the network profile of each node, such as "lan wan"."""
-    plan = Plan(nodes=len(layout.split()), protocol=PROTOCOL_MAX, faults_s=0, steps_max=5_000_000)
+    plan = Plan(nodes=len(layout.split()), faults_s=0, steps_max=5_000_000)
     return replace(plan, **{"networks": tuple(map(Network, profiles.split()))} | changes)
 
 

@@ -305,7 +305,9 @@ def test_resume_vector_is_ignored_after_sender_restore() -> None:
     first_sync = FirstSync(config, restored.replica, restored.disk)
     restored.sender = SyncSender(config, restored.replica, restored.disk, first_sync)
 
-    assert Session(reader, restored).finish().rows == [b"k0", b"k1", b"k2"]
+    session = Session(reader, restored).finish()
+    assert session.pull.resume_vector is not None and restored.sender.resumed_count == 0
+    assert (len(session.pull.held), session.rows) == (1, [b"k1", b"k2"])  # The reader has listed k0 as held.
 
 
 @pytest.mark.parametrize("chunk_s", [4, 8, 25, 70])

@@ -13,9 +13,17 @@ from peernode.protocol.inputs import Put, Tick
 from peernode.protocol.keyspaces.epochs import FIRST_EPOCH, NextVoters, encode, epoch_key
 from peernode.protocol.limits import ORIGINS_MAX, ORIGINS_SPARE
 from peernode.protocol.replica.entry import WireEntry
-from peernode.protocol.replica.messages import Batch, Chunk, ChunkRequest, DurableAck, Floor, OriginRows, Pull
+from peernode.protocol.replica.messages import (
+    Batch,
+    Chunk,
+    ChunkRequest,
+    DurableAck,
+    Floor,
+    ManifestPart,
+    OriginRows,
+    Pull,
+)
 from peernode.protocol.types import LinkId
-from peernode.protocol.versions import PROTOCOL_MAX
 from peernode.protocol.wire.fields import Head, Heads
 
 from ..fixtures.node import EPOCH_MS, Peer, Rig, effects_of, heartbeat, payloads, sent_messages, store_id
@@ -40,8 +48,8 @@ def pulls(effects: list[Effect]) -> list[object]:
     return payloads(effects, Pull)
 
 
-def pull(session: int, *vector: Head, known_run: int = 0, known: list[tuple[int, int]] | None = None) -> Pull:
-    return Pull(session, list(vector), known_run, known or [], None)
+def pull(session: int, *vector: Head, known_run: int = 0, known=(), held=()) -> Pull:
+    return Pull(session, list(vector), known_run, list(known), None, held=held)
 
 
 def test_a_session_begins_when_a_link_comes_up() -> None:
@@ -75,7 +83,8 @@ def test_pull_reports_known_run_and_seqs_of_the_peer() -> None:
     rig = linked(B)
     rig.receive(B, B.envelope(Batch(3, 5, 5, [WireEntry(5, 1, b"beyond a gap", 5, b"v")])))
     rig.commit()
-    assert pulls(rig.wait(0.6)) == [pull(2, (B.node_id, 3, 0), known=[(3, 5)])]
+    beyond_gap = ManifestPart(B.node_id, 3, [5, 1])
+    assert pulls(rig.wait(0.6)) == [pull(2, known=[(3, 5)], held=(beyond_gap,))]
     rig.receive(
         B,
         first_chunk(
@@ -85,15 +94,15 @@ def test_pull_reports_known_run_and_seqs_of_the_peer() -> None:
     rig.commit()
     rig.drop_link(B)
 
-    vector = ((B.node_id, 3, 0), (B.node_id, LINEAGE, 0))
+    held = (beyond_gap, ManifestPart(B.node_id, LINEAGE, [4, 1]))
     again = Peer("b", run=B.run + 1)
-    assert pulls(rig.link(again)) == [pull(3, *vector, known_run=B.run, known=[(3, 5), (LINEAGE, 4)])]
+    assert pulls(rig.link(again)) == [pull(3, known_run=B.run, known=[(3, 5), (LINEAGE, 4)], held=held)]
 
 
 @pytest.mark.long
 def test_deferred_sessions_back_off_until_the_voters_are_known() -> None:
     """A peer knows later voters of a keyspace with a floor, and their entry does not arrive for ten minutes."""
-    peer, rig = Peer("b", version=PROTOCOL_MAX), Rig().start()
+    peer, rig = Peer("b"), Rig().start()
     replica, turn = rig.node.components.replica, rig.node.begin(rig.now)
     replica.floors.raise_to(turn, 1, FIRST_EPOCH, 5)
     rig.staged += effects_of(rig.node.finish(turn), Stage)
@@ -380,7 +389,7 @@ def test_session_with_deferred_entry_does_not_advance_version_vector() -> None:
     assert rig.node.components.replica.versions.vector == {(B.node_id, LINEAGE): 0}
 
     assert pulls(rig.wait(0.8)) == []
-    assert pulls(rig.wait(0.4)) == [pull(3, (B.node_id, LINEAGE, 0), known=[(LINEAGE, 0)])]
+    assert pulls(rig.wait(0.4)) == [pull(3, known=[(LINEAGE, 0)])]
     rig.receive(B, only_chunk(B, 3, group, cut=cut))
     rig.commit()
     assert rig.node.components.replica.versions.vector == {(B.node_id, LINEAGE): 2, (C.node_id, 1): 9}

@@ -17,6 +17,7 @@ from peernode.protocol.limits import SEEDS_MAX
 from peernode.protocol.membership.topology.dial_throttle import DIALS_MAX, GROWTH_QUIET_S
 from peernode.protocol.membership.topology.dialer import Dialer
 from peernode.protocol.types import CommitNumber, Instant, LinkId, NodeId
+from peernode.protocol.versions import PROTOCOL_MAX
 from peernode.protocol.wire.hello import EstablishedLink
 
 from ..fixtures.node import Peer, Rig, dialled, effects_of, revocation
@@ -44,7 +45,9 @@ class Endpoint:
         turn = Turn(Instant(at_s, 0), CommitNumber(1))
         dialler = dialler or (LOW if link == BY_LOW else HIGH)
         self.open.add(link)
-        established = EstablishedLink(self._peer, 2, (1, 2), run, 0, False, (wall_ms, b""))
+        established = EstablishedLink(
+            self._peer, PROTOCOL_MAX, (1, PROTOCOL_MAX), run, 0, False, (wall_ms, b"")
+        )
         self.dialer.on_link_up(turn, link, established, "there:1" if dialler == self._me else None)
         self.open -= {effect.link for effect in turn.effects if isinstance(effect, Disconnect)}
         return turn

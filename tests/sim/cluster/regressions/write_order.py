@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections.abc import Callable
 
 from peernode.protocol.core.rows import Entry
-from peernode.protocol.inputs import WriteKeys
+from peernode.protocol.inputs import SkipFirstSync, WriteKeys
 from peernode.protocol.keyspaces.definitions import COUNTERS_KEYSPACE, DEFAULT_KEYSPACE
 from peernode.protocol.kv.counters.layout import RESET_SUFFIX
 
@@ -134,6 +134,9 @@ def restored_from_before_write() -> None:
     cluster.restore(b, Disk())
     cluster.link(b, d)
     cluster.restore(d, backup)
+    cluster.handle(
+        d, SkipFirstSync(ignore)
+    )  # Otherwise it would purge nothing until it has met a complete store.
     cluster.advance(CALM_S)
     cluster.delete_and_purge(d)
     cluster.heal()

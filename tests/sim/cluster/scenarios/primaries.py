@@ -241,7 +241,7 @@ class PrimaryClients:
 
 
 def start_clients(swarm: Swarm) -> PrimaryClients:
-    swarm.plan = replace(swarm.plan, protocol=4, steps_max=2_000_000)
+    swarm.plan = replace(swarm.plan, steps_max=2_000_000)
     choose_disks(swarm.seed, swarm.hosts.values())
     start_cluster(swarm)
     return PrimaryClients(swarm)
