@@ -19,7 +19,12 @@ from ..client.calls import requests
 from ..client.calls.requests import Bytes
 from ..client.errors import NoDaemon, PeernodeError, disconnected_error
 from ..client.session_token import ObservingSession
-from ..client.transport.reconnect import RECONNECT_INTERVAL_S, DaemonOutage, warn_if_single_member
+from ..client.transport.reconnect import (
+    RECONNECT_INTERVAL_S,
+    SILENCE_CHECK_S,
+    DaemonOutage,
+    warn_if_single_member,
+)
 from ..client.transport.resume_state import EventResumeState, ResumeState, WatchResumeState
 from ..system.boot_clock import boot_time_s
 from .connection import AsyncChannel
@@ -56,6 +61,11 @@ class AsyncSubscription(AsyncChannel):
     async def receive(self) -> Notice:
         while True:
             try:
+                while (should_leave := self._client.should_leave) is not None:
+                    with anyio.move_on_after(SILENCE_CHECK_S):
+                        return await self.next_notice()
+                    if should_leave(self.path):
+                        self._connection.close_with(disconnected_error(self.path))
                 return await self.next_notice()
             except NoDaemon:
                 await self.await_daemon()

@@ -12,6 +12,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager, nullcontext
+from itertools import filterfalse
 from typing import Any, Generic, Literal, NamedTuple, TypeVar
 
 from ..client.calls.requests import RpcRequest
@@ -101,10 +102,11 @@ class NodeRouter:
     def _give_up_lost_writes(self, error: TimedOut) -> None:
         """Reset the session, and note that in `error`, if each available node lacks writes that the client has seen.
 
-        Every request that carries the session's token reports its timeout here, whether or not it is a `RoutedCall`.
+        If all nodes are slow, those that can be reached count as available. Every request that carries the session's
+        token reports its timeout here, whether or not it is a `RoutedCall`.
         """
-        available = self.available_nodes()
-        if available and all(map(self._is_behind, available)):
+        nodes = self.available_nodes() or {*filterfalse(self._is_unreachable, self.balancer.nodes)}
+        if nodes and all(map(self._is_behind, nodes)):
             self.session.reset_to()
             error.details[SESSION_RESET] = True
 

@@ -86,6 +86,13 @@ class AsyncNode:
         async with self.client.watch(prefix) as changes:
             return await changes.initial()
 
+    @asynccontextmanager
+    async def watching(self, prefix):
+        """Yield a function that waits for the next change."""
+        async with self.client.watch(prefix) as changes:
+            with anyio.fail_after(DEADLINE_S):
+                yield partial(anext, changes)
+
     async def increment(self, keyspace, key, **options):
         async def work(transaction):
             transaction.put(key, str(int(await transaction.get(key) or 0) + 1))
@@ -113,6 +120,12 @@ class ThreadedNode(AsyncNode):
                 return changes.initial()
 
         return await self.invoke(watch)
+
+    @asynccontextmanager
+    async def watching(self, prefix):
+        with self.client.watch(prefix) as changes:
+            changes.initial()
+            yield partial(in_thread, changes.hear, DEADLINE_S)
 
     async def increment(self, keyspace, key, **options):
         def work(transaction):

@@ -75,6 +75,53 @@ async def test_cluster_repeats_a_commit_on_another_node(form, three):
     three.restore()
 
 
+@pytest.mark.parametrize("form", POOLED, ids=lambda form: form.name)
+@case
+async def test_cluster_reads_through_a_restart(form, three):
+    """No kind of read fails while one of three nodes stops and starts again."""
+    values = {unique("through"): b"value" for _ in range(600)}
+    is_over = False
+
+    async def read(call):
+        while not is_over:
+            await call()
+
+    async def restart():
+        nonlocal is_over
+        await in_thread(three.all[2].terminate)
+        await in_thread(three.restore)
+        is_over = True
+
+    async def get_many():
+        assert [item.value for item in await node.get_many(values)] == [*values.values()]
+
+    async def scan():
+        assert values.keys() <= {item.key.decode() for item in await node.scan("through/", page=50)}
+
+    async def get_in_transaction():
+        await node.invoke((await node.transaction("bank")).get, "key")
+
+    async with three.connect(form) as node:
+        await node.put_many(values, acks=2)
+        reads = [partial(read, call) for call in (get_many, scan, get_in_transaction)]
+        assert errors_in(await gather([*reads, restart])) == []
+
+
+@pytest.mark.parametrize("form", POOLED, ids=lambda form: form.name)
+@pytest.mark.long(except_for=["blocking-cluster", "trio-cluster-ticket"])
+@case
+async def test_subscription_leaves_a_paused_node(form, three):
+    """A watch of a `Cluster` continues on another node while its own is paused."""
+    a, _, c = three.all
+    key = unique("paused")
+    async with three.connect(form, c) as node, node.watching(key) as next_change:
+        node.pool.add(form.node_name(a))
+        with paused(c.pid), a.connect() as writer:
+            writer.put(key, "new")
+            assert (await next_change()).value == b"new"
+    three.restore()
+
+
 @pytest.mark.long(except_for=["blocking", "asyncio", "trio-cluster-ticket"])
 @case
 async def test_stopping_daemon_answers_the_commits_that_it_has_begun(form, three):
