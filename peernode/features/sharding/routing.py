@@ -12,6 +12,7 @@ from typing import Any
 
 import msgspec
 
+from peernode.protocol.core.effects import MemberChanged
 from peernode.protocol.errors import Outcome, RequestError
 from peernode.protocol.features.sharding.forwarding.inputs import (
     RequestServed,
@@ -25,7 +26,7 @@ from peernode.protocol.features.sharding.replicas.messages import ReplicaState
 from peernode.protocol.features.sharding.replicas.supervisor import placement_of
 from peernode.protocol.keyspaces.definitions import KeyspaceDefinition
 from peernode.protocol.keyspaces.placement import ShardId
-from peernode.protocol.membership.table import GONE_STATES
+from peernode.protocol.membership.table import GONE_STATES, MemberState
 from peernode.protocol.outcomes import Done
 from peernode.protocol.tokens.session import ScopedHead, issuers_of, scope_heads, unscope_heads
 from peernode.protocol.wire.fields import Head
@@ -33,6 +34,7 @@ from peernode.protocol.wire.fields import Head
 from ...api.access.forwarding import Caller, check_caller
 from ...api.api import Api, FeatureState
 from ...api.call_shares import wait_for_heads
+from ...api.data.kv import KvMget
 from ...api.rpc_types import Responder
 from .services import ServiceCall, decode_call, decode_result, encode_result, load_service
 from .shard_api import evaluate, replica_of, shard_api
@@ -93,6 +95,11 @@ def route_remotely(
     api.dispatch(RouteRequest(on_routed, shard, body, call.is_write, False, is_long_poll, is_remote=True))
 
 
+def empty_read(api: Api, shard: ShardId, heads: list[ScopedHead]) -> ServiceCall:
+    """Return a call that does nothing but wait until its replica has reached `heads`."""
+    return ServiceCall("kv.mget", KvMget([], api.node.shards.definitions[shard[0]].name), False, heads)
+
+
 def shards_of(definition: KeyspaceDefinition) -> list[ShardId]:
     return [(definition.id, index) for index in range(placement_of(definition).shards)]
 
@@ -113,6 +120,7 @@ class ServiceRouter:
         self._backlog: deque[ServeRequest | Callable[[], None]] = deque()
         self._is_draining = False
         self._runtime.subscribe(ServeRequest, self._backlog.append)
+        self._runtime.subscribe(MemberChanged, self._on_member_changed)
         self._runtime.after_turn.append(self._drain)
 
     def direct_api(self, shard: ShardId, at_primary: bool) -> Api | None:
@@ -167,6 +175,14 @@ class ServiceRouter:
             for shard, heads in vectors
             if shard[0] in node.shards.definitions and any(head for _, _, head in heads)
         ]
+
+    def _on_member_changed(self, change: MemberChanged) -> None:
+        """Have other replicas confirm the heads that a silent member has issued, so that no token depends on it."""
+        if change.state != MemberState.ALIVE.value:
+            for shard, heads in list(self._last_heads.items()):
+                if change.node in issuers_of(heads) and shard[0] in self._api.node.shards.definitions:
+                    read = empty_read(self._api, shard, token_heads_of(self._api, shard, heads))
+                    self._route(shard, read, lambda *_: None, at_primary=False, is_long_poll=True)
 
     def _route(
         self, shard: ShardId, call: ServiceCall, respond: ShardResponder, at_primary: bool, is_long_poll: bool

@@ -17,7 +17,6 @@ from peernode.protocol.features.claims.survey import Survey
 from peernode.protocol.keyspaces.placement import ShardId
 from peernode.protocol.kv.reads import token_timeout_error
 from peernode.protocol.limits import COOKIE_TOKEN_CHARS_MAX
-from peernode.protocol.membership.table import GONE_STATES
 from peernode.protocol.tokens.session import (
     SOURCE_SCOPE,
     ScopedHead,
@@ -32,7 +31,7 @@ from peernode.protocol.versions import TOKEN_SUMMARIES_SINCE
 from ...api.access.control import WRONG_CREDENTIAL
 from ...api.api import Api
 from ...api.call_shares import CALL_SHARES, TOKEN_WAITS
-from ...api.data.kv import KvMget, KvToken
+from ...api.data.kv import KvToken
 from ...api.rpc_types import Params, Responder
 from ...api.session_tokens import (
     MethodFunction,
@@ -44,8 +43,7 @@ from ...api.session_tokens import (
 from ...api.subscriptions import NotificationSink
 from ...method_table import METHOD_TABLE
 from ..surveys import survey_stores
-from .routing import ROUTER, HeadsSource, shards_of, token_heads_of
-from .services import ServiceCall
+from .routing import ROUTER, HeadsSource, empty_read, shards_of, token_heads_of
 
 
 def token(api: Api, params: KvToken, respond: Responder[Any], sink: NotificationSink) -> None:
@@ -79,9 +77,7 @@ def reach_heads(api: Api, heads: list[ScopedHead], respond: Responder[None]) -> 
     if not pending:
         respond(None)
     for shard in sorted(pending):
-        read = ServiceCall(
-            "kv.mget", KvMget([], api.node.shards.definitions[shard[0]].name), False, parts[shard]
-        )
+        read = empty_read(api, shard, parts[shard])
         router.call(shard, read, partial(on_outcome, shard), is_long_poll=True)
 
 
@@ -90,15 +86,10 @@ def current_token(api: Api, sent: list[ScopedHead]) -> ShardOutcome:
     vectors = ROUTER.get(api).seen_vectors()
     heads = join_heads(sent, *(token_heads_of(api, shard, vector) for shard, vector in vectors))
     response = {"token": encode_token(api, heads)}
-    if len(response["token"]) > COOKIE_TOKEN_CHARS_MAX and all_read_summaries(api):
+    if len(response["token"]) > COOKIE_TOKEN_CHARS_MAX and api.node.all_support(TOKEN_SUMMARIES_SINCE):
         sources = issuers_of(head for _, vector in vectors for head in vector)
         response["summary"] = encode_token(api, sorted(map(source_item, sources)))
     return ShardOutcome(response, heads)
-
-
-def all_read_summaries(api: Api) -> bool:
-    members = (member for member in api.node.members.values() if member.state not in GONE_STATES)
-    return all(member.record.protocol_max >= TOKEN_SUMMARIES_SINCE for member in members)
 
 
 def with_summaries(name: str, method: MethodFunction) -> MethodFunction:

@@ -9,6 +9,7 @@ from peernode.protocol.versions import TOKEN_SUMMARIES_SINCE
 
 from ...waiting import DEADLINE_S, wait_until
 from ..harness.daemons import cut
+from ..harness.ordering import paused
 from ..harness.patched_daemon import patched
 
 COOKIE_BYTES_MAX = 2048
@@ -47,6 +48,16 @@ def test_token_waits_for_shards(zoned):
     """`token(after=...)` waits for a write to a shard, if the token lists the shards, as those of 1.0 do."""
     cookie = check_read_your_writes(zoned, zoned.create(shards=2, replicas=2))
     assert "summary" not in zoned.b.call("kv.token", after=cookie)
+
+
+def test_token_does_not_wait_for_a_paused_member_whose_writes_have_copies(zoned):
+    """Other replicas confirm what a paused member has served, so new tokens work without it."""
+    write_everywhere(zoned, [keyspace := zoned.create(shards=32, replicas=2)])
+    assert "summary" in zoned.a.call("kv.token")
+    zoned.a.put_many(dict.fromkeys(KEYS, b"copied"), keyspace=keyspace, acks=1)
+    with paused(zoned.members["c"].pid):
+        wait_until(lambda: zoned.members["a"].state_of("c") != "alive")
+        wait_until(lambda: has_reached(zoned.b, zoned.a.token()))
 
 
 def test_token_of_many_shards_is_short(zoned):
