@@ -11,8 +11,7 @@ from __future__ import annotations
 import os
 import resource
 import sys
-from collections.abc import Iterator
-from contextlib import ExitStack, contextmanager, suppress
+from contextlib import suppress
 from pathlib import Path
 
 RLIMIT_LOCKS = 10
@@ -21,18 +20,14 @@ FIELD_SIZE = 1 << 24
 TAG = int.from_bytes(b"pn")
 
 
-@contextmanager
-def marked(home: Path) -> Iterator[None]:
-    """Make this process, and all that it starts during the block, a run whose nodes are in the directory `home`."""
-    with ExitStack() as stack:
-        if sys.platform == "linux":
-            descriptor = os.open(home, os.O_RDONLY)
-            stack.callback(os.close, descriptor)
-            soft, hard = resource.getrlimit(RLIMIT_LOCKS)
-            mark = (TAG * FIELD_SIZE + os.getpid()) * FIELD_SIZE + descriptor
-            resource.setrlimit(RLIMIT_LOCKS, (mark, hard))
-            stack.callback(resource.setrlimit, RLIMIT_LOCKS, (soft, hard))
-        yield
+def mark(home: Path) -> None:
+    """Make this process, and all that it starts, a run whose nodes are in the directory `home`.
+
+    The mark is never removed, because threads and exit handlers of the tests outlive pytest's session.
+    """
+    if sys.platform == "linux":
+        value = (TAG * FIELD_SIZE + os.getpid()) * FIELD_SIZE + os.open(home, os.O_RDONLY)
+        resource.setrlimit(RLIMIT_LOCKS, (value, resource.getrlimit(RLIMIT_LOCKS)[1]))
 
 
 def is_active() -> bool:

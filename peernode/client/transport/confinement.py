@@ -12,31 +12,28 @@ from ..errors import NoDaemon, final_no_daemon
 
 PLUGIN = "peernode.pytest_plugin"
 
-refused_early: set[str] = set()
-"""What clients were refused before the plugin was loaded. It then stops the run, since a lazy client hides errors."""
+early_targets: set[str] = set()
+"""What clients have connected to, or were refused, while pytest ran without the plugin. It then stops the run."""
 
 
 def check_connection(sock: socket.socket, path: Path) -> None:
     """Close a new connection to `path` and raise `NoDaemon`, if the tests must not use that daemon."""
     pid, _ = daemon_registry.peer_credentials(sock) or (0, 0)
     what = f"the daemon at {path}"
-    if _is_plugin_late():
-        error = _refuse_early(what)
-    elif is_foreign(pid):
+    if (error := _check_early(what)) is None and is_foreign(pid):
         error = foreign_error(what)
         # A node that has just been killed can no longer prove anything. The id 0 is that of another container.
         error.retryable = pid != 0 and daemon_registry.process_started(pid) is None
-    else:
-        return
-    sock.close()
-    raise error
+    if error is not None:
+        sock.close()
+        raise error
 
 
 def check_ticket_cluster(cluster_id: bytes) -> None:
     """Raise `NoDaemon` if the tests must not use a ticket of this cluster."""
     what = "the cluster of this ticket"
-    if _is_plugin_late():
-        raise _refuse_early(what)
+    if (error := _check_early(what)) is not None:
+        raise error
     if pytest_run.is_active() and not pytest_run.has_cluster(cluster_id.hex()):
         raise foreign_error(what)
 
@@ -57,22 +54,18 @@ def too_early_text(what: str) -> str:
     return f"a client connected to {what} before {PLUGIN} was loaded. Add `-p {PLUGIN}` to pytest's addopts."
 
 
-def _refuse_early(what: str) -> NoDaemon:
-    refused_early.add(what)
-    return final_no_daemon(too_early_text(what))
-
-
-def _is_plugin_late() -> bool:
-    """Return whether pytest is importing a module that enables the plugin, which it loads only afterwards."""
+def _check_early(what: str) -> NoDaemon | None:
+    """Note a connection that precedes the plugin. Return an error if a module that enables it is being imported."""
     if "_pytest" not in sys.modules or pytest_run.is_active():
-        return False
+        return None
+    early_targets.add(what)
     frame: FrameType | None
     for frame in sys._current_frames().values():
         while frame is not None:
             if _enables_plugin(frame.f_code):
-                return True
+                return final_no_daemon(too_early_text(what))
             frame = frame.f_back
-    return False
+    return None
 
 
 def _enables_plugin(code: CodeType) -> bool:

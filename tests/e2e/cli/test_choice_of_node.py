@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import shutil
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -67,6 +68,31 @@ def test_cluster_up_captures_no_client_of_a_real_node(own: Daemons, sandbox: Loc
     sandbox.down()
     web.start()
     assert find_socket() == real
+
+
+@pytest.mark.parametrize("options", [(), ("--cluster", "staging")], ids=["same name", "other name"])
+def test_second_cluster_captures_no_client_of_a_stopped_node(own: Daemons, options: tuple[str, ...]) -> None:
+    """While a node is down, a node of another cluster in the same home does not stand in. A fellow member does."""
+    web, fellow = own.start(["web", "web2"])
+    web.terminate()
+    assert own.command("set", "key", "value").returncode == 0
+    own("other").start(*options)
+    fellow.terminate()
+    with pytest.raises(NoDaemon, match=r"web2? of dev is not running.* other of"):
+        find_socket()
+    find_socket(node="other")
+
+
+def test_node_with_its_own_data_directory_counts_while_it_is_down(
+    own: Daemons, sandbox: LocalCluster, tmp_path: Path
+) -> None:
+    """The home remembers where the node's data is, until that is deleted."""
+    own("web").start("--data-dir", str(tmp_path / "data")).terminate()
+    sandbox.up(1)
+    with pytest.raises(NoDaemon, match=r"web of dev is not running"):
+        find_socket()
+    shutil.rmtree(tmp_path / "data")
+    find_socket()
 
 
 def test_cluster_up_captures_no_client_of_a_shared_daemon(sandbox: LocalCluster, tmp_path: Path) -> None:

@@ -220,6 +220,25 @@ def test_no_client_reaches_a_foreign_socket(project: Project, daemons: Daemons) 
         assert client.get("key") is None
 
 
+@pytest.mark.parametrize("options", [(), ("-p", "xdist", "-n", "1")], ids=["alone", "xdist"])
+def test_code_that_outlives_the_tests(project: Project, daemons: Daemons, options: tuple[str, ...]) -> None:
+    """Exit handlers stay confined, also in the controller of xdist."""
+    own = daemons("own").start()
+    conftest = f"""
+        import atexit, contextlib, peernode
+        pytest_plugins = ["peernode.pytest_plugin"]
+
+        @atexit.register
+        def write():
+            with contextlib.suppress(peernode.NoDaemon):
+                peernode.connect_sync("{own.directory}/sock").put("key", "value")
+    """
+    project.write("conftest.py", conftest)
+    project.run("def test_nothing(): pass", *options, expected="1 passed")
+    with own.connect() as client:
+        assert client.get("key") is None
+
+
 def test_a_named_client_of_an_imported_module(project: Project, daemons: Daemons) -> None:
     """A module that conftest.py imports cannot write to the developer's node, even before the plugin is loaded."""
     _, two = daemons.start(["one", "two"])
@@ -305,10 +324,10 @@ def test_a_process_without_the_variables_finds_the_tests_node(project: Project, 
 
 
 def test_a_named_client_that_precedes_the_plugin(project: Project, daemons: Daemons) -> None:
-    """Any open connection stops the run, also if nothing has shown earlier that the plugin would be loaded."""
+    """Any earlier connection stops the run, also if nothing has shown earlier that the plugin would be loaded."""
     daemons.start(["one", "two"])
     project.write("settings.py", "PLUGINS = ['peernode.pytest_plugin']")
-    conftest = "import peernode, settings\nnode = peernode.connect_sync(node='two')\n"
+    conftest = "import peernode, settings\npeernode.connect_sync(node='two').close()\n"
     project.write("conftest.py", f"{conftest}pytest_plugins = settings.PLUGINS")
     project.run("def test_nothing(): pass", expected="Add `-p peernode.pytest_plugin`")
 
