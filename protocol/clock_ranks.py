@@ -6,8 +6,6 @@ from enum import IntEnum
 
 RANK_SHIFT = 58
 """The bit position of the `Rank` in an advertised time.
-
-Older nodes know only `LOST`, and discard times that carry another rank there.
 """
 
 

@@ -76,7 +76,7 @@ def redial_pause_s(silent_s: float, tolerated_s: float, *, is_rejected: bool) ->
 def longest_redial_s(dead_after_s: float) -> float:
     """Return how long a site that tolerates an outage of `dead_after_s` may take to link to a hub that has returned.
 
-    A quarter is added to `HUB_REDIAL_S` for the handshake, and for the jitter of version 0.4.
+    A quarter is added to `HUB_REDIAL_S` for the handshake.
     """
     return 1.25 * HUB_REDIAL_S + slack_s(dead_after_s)
 

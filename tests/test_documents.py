@@ -87,7 +87,9 @@ def test_the_table_of_versions_matches_the_code() -> None:
     assert specified == [
         (name, version) for name, version in vars(versions).items() if name.endswith("_SINCE")
     ]
-    assert SPECIFICATION.startswith(f"# The peer protocol, versions 1 to {versions.PROTOCOL_MAX}\n")
+    assert SPECIFICATION.startswith(
+        f"# The peer protocol, versions {versions.PROTOCOL_MIN} to {versions.PROTOCOL_MAX}\n"
+    )
 
 
 def test_documented_limits_match_the_code() -> None:

@@ -1,7 +1,7 @@
 """For each member, the timestamp up to which it is known to have had all of this node's entries.
 
-This watermark is used to judge a TTL refresh that is older than the GC horizon: always by versions before 0.3, and
-by pre_horizon.py if the refresh has no `source`. If the refreshed value was written before the watermark, the
+With this watermark, pre_horizon.py judges a TTL refresh that is older than the GC horizon and has no
+`source`. If the refreshed value was written before the watermark, the
 member had it and has since deleted or expired it. A later value is new to the member. The watermark errs on the
 early side, so in doubt the value survives.
 """

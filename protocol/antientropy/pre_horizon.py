@@ -8,8 +8,8 @@ pre-horizon entry from any other peer, this node can no longer determine whether
   against tombstones that other nodes still hold. It keeps the timestamp of the client's write.
 - A TTL refresh of a value that this node once had becomes a lifted tombstone, because that value has since been
   deleted or has expired locally. The entry's `source` shows whether this node had the value (see
-  replica/write_provenance.py). Refreshes by versions before 0.3 have no source, and are judged by their timestamp
-  (see peer_watermarks.py).
+  replica/write_provenance.py). A stored refresh without a source is judged by its timestamp (see
+  peer_watermarks.py).
 
 A lifted entry also outranks later writes of nodes that are still away. The node that sees such an *inverted* pair
 lifts the later write above the earlier one. Rank therefore stays a total order, which convergence needs, and the

@@ -66,7 +66,7 @@ class ResumePoint(msgspec.Struct, frozen=True):
     snapshot: SnapshotCursor | None = None
     """The unfinished snapshot, if any. `heads` is empty until it is complete."""
     earlier: tuple[ResumePoint, ...] = ()
-    """The resume points of the other peers, which are stored inside the latest one. Version 0.4 stores only one."""
+    """The resume points of the other peers, which are stored inside the latest one."""
 
 
 class ResumePoints(dict[NodeId, ResumePoint]):

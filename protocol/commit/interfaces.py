@@ -23,9 +23,6 @@ Their deadlines are rounded up to it so that many fire in one wake-up; most have
 StorageCheck = Callable[[int, bytes | None], bool]
 """Returns whether this node cannot store a value of a keyspace, because it lacks the space or the value's blob."""
 
-HandoverCheck = Callable[[VoterGroup, float], list[str]]
-"""A function that returns the voters that must be upgraded before any can be replaced (reconfig/handover.py)."""
-
 
 class UnreadableEntry(Exception):
     """Raised when a key's stored entry is corrupt. Callers must not treat the key as absent."""

@@ -262,7 +262,7 @@ class EpochEnded(Payload, frozen=True, tag=19):
 
 
 class CloseRequest(Payload, frozen=True, tag=20):
-    """Asks a voter to vote for no transaction at or before `timestamp`. Sent from protocol version 7 on."""
+    """Asks a voter to vote for no transaction at or before `timestamp`."""
 
     voter_group: VoterGroup
     timestamp: Timestamp

@@ -1,7 +1,7 @@
 """Keeps a replica's digests correct: subtracts entries as they expire, and periodically rehashes the whole store.
 
 The scrub of a large store pauses between its steps, unless something waits for it: after damage was found, a commit
-has failed or a peer has diverged, while a member lacks protocol version 6, and while the row digest is unknown.
+has failed or a peer has diverged, and while the row digest is unknown.
 Until a scrub has computed the buckets, a repair of divergence compares whole groups of them.
 """
 

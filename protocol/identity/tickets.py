@@ -115,8 +115,8 @@ class JoinRequest(msgspec.Struct, frozen=True, array_like=True, tag="request"):
     """The joiner's response to a `JoinChallenge`. It proves possession of the ticket's secret and of the node's
     key.
 
-    `protocol_max` is the highest protocol version that the joiner supports. Before version 6 it is 0 and is not
-    sent. Neither is `ticket_signature`, which proves the secret to members other than the issuer.
+    `protocol_max` is the highest protocol version that the joiner supports. `ticket_signature` proves the secret
+    to members other than the issuer.
     """
 
     ticket_id: Bytes8
@@ -152,8 +152,6 @@ class JoinDenied(msgspec.Struct, frozen=True, array_like=True, tag="refused"):
     message: Text
     lacks_ticket: bool | None = None
     """Whether the refusing member does not know the ticket, so that another member may still accept it.
-
-    Older members omit this field.
     """
 
 
@@ -212,7 +210,7 @@ _ticket_decoder = msgspec.msgpack.Decoder(Ticket)
 
 
 def encode(message: object) -> bytes:
-    """Encode a join message. The trailing fields that later versions added are omitted if they are not set."""
+    """Encode a join message. Trailing fields that are not set are omitted."""
     if isinstance(message, JoinRequest | JoinGranted | JoinDenied):
         message = fields = list(msgspec.to_builtins(message, builtin_types=(bytes,)))
         while fields[-1] in (None, 0) and fields[-1] is not False:

@@ -12,7 +12,7 @@ from ..errors import DECODE_ERRORS
 from ..limits import SHARD_REPLICAS_MAX, SHARDS_MAX, TAGS_MAX
 
 SHARDED = "sharded"
-"""The policy name in a stored sharded definition. Older nodes do not know it, and so refuse the keyspace."""
+"""The policy name in a stored sharded definition."""
 HASH_SLOTS = 16384
 
 ShardId = tuple[int, int]

@@ -87,7 +87,7 @@ class Holdings(msgspec.Struct, frozen=True, array_like=True):
     lacks_room: bool = False
 
     def encode(self) -> bytes:
-        """Encode the row. Empty fields at the end are left out, which gives the form that version 0.3 writes."""
+        """Encode the row. Empty fields at the end are left out."""
         length = 6 if self.lacks_room else 5 if self.unreached else 4
         return msgspec.msgpack.encode(msgspec.structs.astuple(self)[:length])
 

@@ -37,9 +37,8 @@ from ..replica.store import Store
 from ..types import Keys, NodeId, Validity
 
 TICKET_PREFIX, USE_PREFIX = INTERNAL_KEY_PREFIX + b"invite", INTERNAL_KEY_PREFIX + b"joined"
-"""Earlier versions store and relay keys with these prefixes, but do not interpret them."""
 SECRET_HASH_RECORD = "ticket-hash"
-"""The record kind under which only the issuer stores a secret's hash, for joiners before protocol 6."""
+"""The record kind under which only the issuer stores a secret's hash, by which it recognizes the joiner's proof."""
 DOMAIN = b"peernode/ticket-terms/v1\0"
 
 

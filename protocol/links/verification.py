@@ -55,8 +55,7 @@ class EnvelopeVerifier:
         """Verify an envelope and decode its message. Raises `ProtocolViolation` if it is invalid.
 
         Returns None if the message is to be ignored, such as a duplicate or one that is nested too deeply.
-        Excessive nesting is not held against the peer, because older versions relay whatever their interpreter can
-        decode.
+        Excessive nesting is not held against the peer, which may have relayed it for another node.
         """
         try:
             return self._verify(link, envelope, now_s)

@@ -201,7 +201,7 @@ class Membership(Component):
         is_kept = self.dialer.on_link_up(turn, link, established, dialled)
         active = self.dialer.active_link(node)
         if is_kept and active is not None:
-            self.heartbeats.on_link_up(node, active, established.version, turn.now.mono_s)
+            self.heartbeats.on_link_up(node, active, turn.now.mono_s)
             self.table_sync.start(turn, link, node)
             if established.via is None:
                 self._observer.note_path(

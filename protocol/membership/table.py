@@ -303,10 +303,7 @@ class MemberTable:
         return self._hasher.bucket_hashes()
 
     def _hash_input(self, node: NodeId) -> bytes | None:
-        """Return the bytes that represent a node in the table digest, or None if it is not listed.
-
-        For a node that has published no `FailureReports`, the bytes are those of protocol version 1.
-        """
+        """Return the bytes that represent a node in the table digest, or None if it is not listed."""
         me, *own = self._own()
         member = self.members.get(node)
         if node != me and member is None:

@@ -44,7 +44,7 @@ There is only one shard, and all members hold it.
 """
 
 GC_FLAG_PREFIX = INTERNAL_KEY_PREFIX + b"ending"
-"""The key prefix of the system entries that enable tombstone GC for a keyspace. Earlier versions ignore such keys."""
+"""The key prefix of the system entries that enable tombstone GC for a keyspace."""
 
 
 def gc_flag_key(keyspace: int) -> bytes:

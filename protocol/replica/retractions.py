@@ -5,7 +5,7 @@ recovery/clock_repair.py). A retraction names a writer id (lineage) and a cutoff
 later timestamp is retracted, and loses against any entry that is not.
 
 Each retraction is a row of the system keyspace that is never changed or deleted. The author also *announces* those of
-its newest lineages, which is faster, and is all that versions before 0.6 read.
+its newest lineages, which is faster.
 """
 
 from __future__ import annotations

@@ -4,7 +4,7 @@ If a writer disappears in the middle of a sync session, no head of its origin co
 Their holder then *announces* them: it advances its head of a *stand-in origin*, which has no entries of its own. No
 batch carries that head, so a peer reaches it only by adopting the cut of a sync session, and each session sends all
 entries that the receiver lacks. A node that has reached the head therefore has the announced entries or their
-successors, and passes both on. Whatever compares version vectors needs no further rule, even on older nodes.
+successors, and passes both on. Whatever compares version vectors needs no further rule.
 
 A stand-in origin belongs to one holder and one origin. Its head is at least the highest sequence number announced, so
 a node that has reached the same head of the real origin has those entries too. A session token can therefore name the

@@ -24,7 +24,7 @@ class MessageStream(Enum):
 
 
 class MessageRoute(msgspec.Struct, frozen=True):
-    """The registry entry of one message type. `since` is the protocol version that introduced it."""
+    """The registry entry of one message type. `since` is the version that introduced it, which envelopes state."""
 
     number: int
     payload: type[Payload]

@@ -303,7 +303,7 @@ def test_a_message_of_another_version_names_both_ranges() -> None:
     """The close message lists both version ranges and is sent to the peer, so both nodes can log it."""
     (disconnect,) = effects_of(linked(B).receive(B, B.envelope(HEARTBEAT, version=99)), Disconnect)
     assert disconnect.detail == (
-        f"received a message of version 99: this node speaks protocol versions 1 to {PROTOCOL_MAX}, "
+        f"received a message of version 99: this node speaks protocol versions 9 to {PROTOCOL_MAX}, "
         f"the peer said it speaks 1 to {PROTOCOL_MAX}"
     )
 

@@ -56,7 +56,7 @@ class FrontendState:
         self.cursors = ScanCursors()
         self.rng = context.api.runtime.environment.random()
         self.pubsub = PubSubBroker(context, sessions, nursery)
-        self.changes = ChangeDispatcher(context, sessions, self.pubsub, nursery)
+        self.changes = ChangeDispatcher(context, sessions, self.pubsub)
         self.databases = [
             self.changes.open_database(
                 config.databases.get(client_id) or (f"redis/{client_id}" if client_id else "redis")

@@ -204,15 +204,15 @@ def test_invalid_handshake_is_closed_with_its_reason(
 
 
 def test_a_handshake_without_a_common_version_names_both_ranges(cluster: Cluster) -> None:
-    """With protocol versions 1 to 9 against 10 to 11, the CLOSE frame and the log name both ranges."""
+    """With protocol versions 9 to 10 against 11 to 12, the CLOSE frame and the log name both ranges."""
     with HostilePeer(cluster.mallory, cluster.a.address) as mallory:
-        theirs = f"{node_text(mallory.keys.node_id)[:8]} speaks protocol versions 10 to 11"
+        theirs = f"{node_text(mallory.keys.node_id)[:8]} speaks protocol versions 11 to 12"
         with expect_violation(cluster.a, CloseReason.UNSUPPORTED_VERSION, theirs):
             a_id = mallory.connect()
-            mallory.send_hello(mallory.hello(protocol_min=10, protocol_max=11))
+            mallory.send_hello(mallory.hello(protocol_min=11, protocol_max=12))
             close = mallory.receive_close()
 
-    ours = f"{node_text(a_id)[:8]} speaks protocol versions 1 to 9"
+    ours = f"{node_text(a_id)[:8]} speaks protocol versions 9 to 10"
     assert close.fault == CloseReason.UNSUPPORTED_VERSION
     assert close.text == f"{ours}, {theirs}"
     assert close.text in cluster.a.log.read_text()
@@ -226,7 +226,7 @@ def test_daemons_without_common_version_both_log_the_mismatch(daemons: Daemons) 
     b.start(prefix=patched(NEWER_PROTOCOL))
 
     a_id, b_id = (daemon.ready.split()[2][:8] for daemon in (a, b))
-    ours, theirs = f"{a_id} speaks protocol versions 1 to 9", f"{b_id} speaks protocol versions 10 to 11"
+    ours, theirs = f"{a_id} speaks protocol versions 9 to 10", f"{b_id} speaks protocol versions 11 to 12"
     for daemon in (a, b):
         wait_until(lambda log=daemon.log: log_has_line(log, "unsupported_version", ours, theirs))
         with daemon.connect() as client:
@@ -235,11 +235,23 @@ def test_daemons_without_common_version_both_log_the_mismatch(daemons: Daemons) 
     assert a.state_of("b") != "alive"
 
 
+def test_a_node_before_version_1_0_is_told_to_upgrade(cluster: Cluster) -> None:
+    """The CLOSE frame and the log name the release that it needs first."""
+    with (
+        HostilePeer(cluster.mallory, cluster.a.address) as mallory,
+        expect_violation(cluster.a, CloseReason.UNSUPPORTED_VERSION, "to peernode 1.0 first"),
+    ):
+        mallory.connect()
+        mallory.send_hello(mallory.hello(protocol_min=1, protocol_max=8))
+        close = mallory.receive_close()
+    assert close.text.endswith("upgrade the older node to peernode 1.0 first")
+
+
 NEWER_PROTOCOL = """
 import msgspec
 from peernode.daemon import serve
 older = serve.config_of
-serve.config_of = lambda setup: msgspec.structs.replace(older(setup), protocol_min=10, protocol_max=11)
+serve.config_of = lambda setup: msgspec.structs.replace(older(setup), protocol_min=11, protocol_max=12)
 """
 
 
@@ -250,9 +262,9 @@ def test_incompatible_daemons_reconnect_with_backoff(daemons: Daemons) -> None:
     b.kill()
     b.launch(prefix=patched(OTHER_VERSION))
 
-    ranges = "this node speaks protocol versions 1 to 9, the peer said it speaks 1 to 9"
+    ranges = "this node speaks protocol versions 9 to 10, the peer said it speaks 9 to 10"
     for log in (a.log, b.log):
-        wait_until(lambda log=log: log_has_line(log, "message of version 10", ranges))
+        wait_until(lambda log=log: log_has_line(log, "message of version 11", ranges))
     wait_until(lambda: rejection_counts(a).get("unsupported_version", 0) >= 3)
     until_s = time.monotonic() + 2
     wait_until(lambda: time.monotonic() > until_s)
@@ -262,7 +274,7 @@ def test_incompatible_daemons_reconnect_with_backoff(daemons: Daemons) -> None:
 OTHER_VERSION = """
 from peernode.protocol.wire.envelope import EnvelopeSigner
 seal = EnvelopeSigner.sign
-EnvelopeSigner.sign = lambda self, payload, seq, hlc, version=None: seal(self, payload, seq, hlc, version or 10)
+EnvelopeSigner.sign = lambda self, payload, seq, hlc, version=None: seal(self, payload, seq, hlc, version or 11)
 """
 
 
@@ -329,7 +341,7 @@ def test_invalid_message_closes_the_link_with_its_reason(
 def test_a_message_of_an_unknown_version_names_both_ranges(cluster: Cluster) -> None:
     """A version 3 message on a version 2 link is rejected. CLOSE and the log name both version ranges."""
     told = (
-        "received a message of version 3: this node speaks protocol versions 1 to 9, "
+        "received a message of version 3: this node speaks protocol versions 9 to 10, "
         "the peer said it speaks 1 to 2"
     )
     with (

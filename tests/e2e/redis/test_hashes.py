@@ -7,7 +7,6 @@ from random import Random
 
 import pytest
 
-from peernode.frontends.redis.collections.packed_writer import TOMBSTONES_MAX
 from peernode.protocol.collections.layout import CollectionKind
 from peernode.protocol.collections.packed import PackedField, decode, encode
 
@@ -104,7 +103,7 @@ def test_concurrently_added_members_all_survive(daemons: Daemons) -> None:
 
         wait_until(lambda: agree(one) and agree(other))
         other.ask(("SREM", "tag", "mine"), ("WAIT", 1, 5000))
-        many = range(2 * TOMBSTONES_MAX)
+        many = range(2000)
         other.ask(("SADD", "tag", *many), ("SREM", "tag", *many), ("WAIT", 1, 5000))
         one.ask(("SET", "last", 1), ("WAIT", 1, 5000))
         assert [it("SCARD", "tag") for it in (one, other)] == [b":2\r\n"] * 2

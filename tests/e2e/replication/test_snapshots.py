@@ -151,15 +151,6 @@ def test_corrupt_row_on_the_donor(daemons, donor):
     assert "snapshot.complete" not in joiner.log.read_text()
 
 
-def test_released_member_prevents_snapshots(daemons, donor):
-    """No snapshot is offered while any member lacks protocol 6."""
-    daemons("old").start("--seed", donor.address, prefix=patched(PATCH.format(settings="protocol_max=5")))
-    wait_until(lambda: donor.state_of("old"), what="the member record")
-    joiner = daemons("b").start("--seed", donor.address, prefix=PATIENT)
-    await_equal(donor, joiner)
-    assert "snapshot." not in joiner.log.read_text()
-
-
 @pytest.mark.long
 def test_shard_fills_only_where_it_may_reside(daemons, donor):
     """A node's own snapshot has no rows of shards. A replica fills from a snapshot once the node's tags allow it."""

@@ -8,7 +8,6 @@ from __future__ import annotations
 import pytest
 
 from peernode.protocol.commit.request_types import TxnCommitted
-from peernode.protocol.errors import RequestError
 from peernode.protocol.gc import vector_compaction
 from peernode.protocol.inputs import CreateKeyspace, Put, WaitForHeads
 from peernode.protocol.limits import ORIGINS_MAX
@@ -140,42 +139,6 @@ def test_watcher_resumes_across_vector_checkpoints() -> None:
             cluster.visit(a)
         cluster.until(lambda: len(a.node.queries.root_store.token_heads) < 40)
     assert len(reported_keys) == len(set(reported_keys)) == 1750
-
-
-def test_older_member_receives_expanded_version_vectors() -> None:
-    """A member on protocol 4 gets full version vectors, even if checkpoints were made before it joined.
-
-    Session tokens are expanded too, so that the older member can read them.
-    """
-    cluster, a = compacted_cluster(100)
-    old = cluster.start("old", protocol_max=4)
-    cluster.advance(2.0)
-    assert len(a.node.queries.root_store.token_heads) > 100
-    assert not any(
-        lineage == vector_compaction.vector_checkpoints.CHECKPOINT_LINEAGE
-        for _, lineage in old.node.components.sync_receiver.peer_heads[a.keys.node_id]
-    )
-    assert (old.node.queries.root_store.content.keys, cluster.close_reasons) == (100, [])
-
-
-def test_write_is_rejected_if_an_older_member_cannot_track_its_origin() -> None:
-    """The rejection names the older member and suggests an upgrade. No link is closed."""
-    cluster = ChurnCluster()
-    a = cluster.start("a", disk_written_by(range(ORIGINS_MAX)), checkpoint_origins_min=ORIGINS_MAX + 1)
-    cluster.start(
-        "old", disk_written_by(range(ORIGINS_MAX)), protocol_max=4, checkpoint_origins_min=ORIGINS_MAX + 1
-    )
-    error = put(cluster, a)
-    assert isinstance(error, RequestError) and error == a.node.queries.root_store.new_origin_error
-    assert ("old cannot track any more" in error.message, "upgrade" in error.hint) == (True, True)
-    assert (cluster.has(a, b"a"), cluster.close_reasons) == (False, [])
-
-
-def test_older_node_cannot_join_above_the_origin_limit() -> None:
-    """A node on protocol 4 is disconnected from a cluster with too many writers, and is advised to upgrade."""
-    cluster, _ = compacted_cluster(ORIGINS_MAX + 1)
-    cluster.start("old", protocol_max=4)
-    assert [fault.endswith("upgrade to protocol 5") for fault in cluster.close_reasons] == [True]
 
 
 def test_new_writer_is_rejected_at_the_limit_of_known_origins(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -62,7 +62,7 @@ from peernode.protocol.wire.hello import EstablishedLink
 from . import faults
 from .checks import InvariantChecker, Violation, require
 from .fakes import Authority, FakeKeys
-from .hosts import Host, Pipe, Plan, plan_of
+from .hosts import LINK_VERSIONS, Host, Pipe, Plan, plan_of
 from .membership_checks import MembershipViews
 from .stored_digests import check_stored_digests
 from .workloads.events import Subscribers
@@ -507,7 +507,7 @@ class Swarm:
         here, there = (
             EstablishedLink(
                 end.keys.node_id,
-                *self.plan.link_versions,
+                *LINK_VERSIONS,
                 end.run,
                 0,
                 False,

@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-from peernode.protocol.versions import PROTOCOL_MAX
-
 from .hosts import Host
 from .scripted import KEY, KEYSPACE, ScriptedCluster, pull_session
 
@@ -24,7 +22,7 @@ def strand(cluster: ScriptedCluster, author: Host, holder: Host) -> None:
     cluster.crash(author)
 
 
-def started(nodes: int, protocol: int = PROTOCOL_MAX) -> ScriptedCluster:
-    cluster = ScriptedCluster(nodes, protocol=protocol)
+def started(nodes: int) -> ScriptedCluster:
+    cluster = ScriptedCluster(nodes)
     cluster.write_everywhere()
     return cluster

@@ -86,15 +86,6 @@ def test_a_lost_row_is_repaired_despite_a_permanent_gap():
     assert cluster.visible_values(b"other/1") == {b"v"}
 
 
-def test_no_digests_are_compared_with_an_older_node_after_a_permanent_gap():
-    """A repair would make that node stop sending digests, so that the report of divergence would never end."""
-    cluster = started(3, protocol=6)
-    holder, _, author = cluster.nodes
-    strand(cluster, author, holder)
-    cluster.advance(HOP_S)
-    assert is_quiet(cluster)
-
-
 def test_a_manifest_is_applied_despite_many_stranded_entries(monkeypatch):
     """They are not rewritten, as in a keyspace with voters, and are more than a reconciliation reads."""
     monkeypatch.setattr(reconcile, "SYNC_SCANNED_MAX", 2)

@@ -4,13 +4,11 @@ from functools import partial
 from itertools import pairwise
 
 import pytest
-from msgspec.structs import replace
 
 from peernode.protocol.antientropy import reconcile
 from peernode.protocol.antientropy.reconcile import Reconciler
 from peernode.protocol.antientropy.write_readiness import Readiness
 from peernode.protocol.commit import replica_adapter
-from peernode.protocol.commit.voter import LocalVoter
 from peernode.protocol.core.completeness import Completeness
 from peernode.protocol.core.rows import Entry
 from peernode.protocol.gc.voted_tombstones import VotedTombstones
@@ -22,7 +20,7 @@ from peernode.protocol.tokens.session import join_heads
 
 from ..cluster.checks import require
 from ..cluster.scripted import ScriptedCluster
-from ..mutation import after_init, caught_by, mutants_of, noop, scripts_of
+from ..mutation import caught_by, mutants_of, noop, scripts_of
 from .history import DATA, LOCKS
 from .scenarios import delete_others, write
 from .simulation import FloorSwarm
@@ -109,31 +107,6 @@ def voter_is_replaced(layout="v v v n"):
 
 def voter_beside_a_witness_is_replaced():
     voter_is_replaced("v v w n")
-
-
-def older_voter_survives():
-    """A voter of 0.4 cannot hand over, but proposes a change. It is refused until that voter has been upgraded."""
-    swarm = Survivors("v v v n")
-    older, names, outcomes = swarm.nodes[2], tuple(it.name for it in swarm.nodes[1:]), []
-    swarm.strand()
-    swarm.advance(SPREAD_S)
-    member = swarm.holder.node.components.membership.table.members[older.keys.node_id]
-    member.record = replace(member.record, protocol_max=7)
-    older.node.components.replica.stand_ins.origins_unannounced_in = lambda _: sorted(
-        older.node.components.replica.versions.origins_ahead
-    )
-    for host in (swarm.holder, older):
-        swarm.handle(host, SetVoters(outcomes.append, LOCKS, names))
-        swarm.advance(3.0)
-    swarm.clients.acquire(swarm.holder, b"lock", 0, releases=True)
-    swarm.until(lambda: swarm.clients.grants, 6.0, "liveness: no lock is granted")
-    assert f"upgrade {older.name}" in outcomes[0].hint
-    restart(swarm, older)
-    swarm.advance(SPREAD_S)
-    swarm.handle(swarm.holder, SetVoters(noop, LOCKS, names))
-    swarm.advance(3.0)
-    voter_sets = swarm.nodes[3].node.components.transactions.voter_sets
-    assert voter_sets.is_active_voter((swarm.locks, voter_sets.epoch(swarm.locks)))
 
 
 def only_voter_is_replaced_by_force(*, is_alone=False):
@@ -343,12 +316,6 @@ def purge_puts_no_peer_behind_the_horizon(patch):
 def voters_list_every_stranded_row(patch):
     """A voter must list all rows beyond its heads, and does not respond if they are too many."""
     patch.setattr(StandIns, "origins_unannounced_in", lambda self, _: sorted(self._versions.origins_ahead))
-
-
-@caught_by(older_voter_survives, "liveness")
-def voter_agrees_to_a_blocked_change(patch):
-    """A node does not propose a change that cannot finish, but votes for that of an older voter."""
-    after_init(patch, LocalVoter, lambda voter: patch.setattr(voter, "_handover_blockers", noop))
 
 
 @caught_by(partial(only_voter_is_replaced_by_force, is_alone=True), "liveness")

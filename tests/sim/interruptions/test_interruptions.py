@@ -1,7 +1,6 @@
 """Broken catch-ups, and members that end in one, harm nothing."""
 
 import pytest
-from msgspec.structs import replace
 
 from peernode.protocol.antientropy.pull_session import ResumePoints
 from peernode.protocol.antientropy.reconcile import Reconciler
@@ -164,15 +163,10 @@ def restores_increments_under_an_orphan(patch):
     patch.setattr(CounterReset, "_undelivered_origin", noop)
 
 
-def test_a_stranded_delete_keeps_later_increments():
-    """An increment with a later timestamp than the delete was certainly not observed by it."""
-    schedules.reset_rows_are_stranded(expected=b"2", is_incremented_later=True)
-
-
 @pytest.mark.parametrize("value", [b"text", b" 7"])
 def test_a_stranded_set_hides_earlier_increments(value):
     """A value that is not stored as a counter replaces the increments, even if its reset rows never arrive."""
-    schedules.reset_rows_are_stranded(replace(schedules.SET, value=value), value)
+    schedules.reset_rows_are_stranded(value)
 
 
 @caught_by(schedules.lifted_value_is_refreshed_and_rewritten, "R2")

@@ -18,8 +18,6 @@ from functools import partial
 from math import inf
 from random import Random
 
-from msgspec.structs import replace
-
 from peernode.client.answers import Event, Notice
 from peernode.client.permits import ResponderState
 from peernode.protocol.core.effects import NewEvents
@@ -29,7 +27,6 @@ from peernode.protocol.features.events.messages import Answer, PermitRequest
 from peernode.protocol.features.events.replay_buffer import EventCursor
 from peernode.protocol.features.events.request_reply import EndRequest, PublishRequest
 from peernode.protocol.features.events.selected import RequestMembers
-from peernode.protocol.node import Node
 from peernode.protocol.outcomes import MemberResults, Verdict
 
 from ..cluster import faults
@@ -159,7 +156,6 @@ class RequestRun(NatSwarm):
             super().__init__(seed, network.layout, plan, dialable=dialable, proxied=network.proxied)
         else:
             super().__init__(seed, layout, quiet_plan(layout, **changes))
-        self._new_node = lambda config, *rest: Node(replace(config, protocol_max=self.plan.protocol), *rest)
         self.checks = CheckerWithoutStates(self.hosts)
         self.responders = {name: Responder(self, host) for name, host in self.hosts.items()}
         self.requests = {}

@@ -31,7 +31,7 @@ from peernode.protocol.wire.hello import EstablishedLink
 
 from ..cluster import faults
 from ..cluster.checks import Violation, require
-from ..cluster.hosts import Pipe, Plan
+from ..cluster.hosts import LINK_VERSIONS, Pipe, Plan
 from ..cluster.simulation import HANDSHAKE_S, POLL_S, RETRANSMIT_S, Swarm
 
 LAYOUTS = ("H a b c", "H H a b c", "H a a b", "H H a a b", "H a a a b", "H o a b")
@@ -351,7 +351,7 @@ class NatSwarm(Swarm):
         for end, link, peer, dialled in ((host, mine, target, relay.address), (target, theirs, host, None)):
             established = EstablishedLink(
                 peer.keys.node_id,
-                *self.plan.link_versions,
+                *LINK_VERSIONS,
                 peer.run,
                 0,
                 False,

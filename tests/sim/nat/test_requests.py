@@ -7,7 +7,6 @@ from peernode.protocol.features.events import permits
 from peernode.protocol.features.events.courier import Courier
 from peernode.protocol.features.events.deliveries import Deliveries
 from peernode.protocol.features.events.messages import Answer, Permit, RequestOffer
-from peernode.protocol.features.events.old_requesters import OldRequesters
 from peernode.protocol.features.events.permits import OpenRequest, PermitIssuer
 from peernode.protocol.features.events.selected import SelectedRequests
 from peernode.protocol.outcomes import MemberResult, Verdict
@@ -210,27 +209,6 @@ def slow_responder_is_paused():
 def assumes_equal_clock_rates(patch):
     """A permit lasts for all the time that the request has left."""
     patch.setattr(permits, "CLOCK_RATE_RATIO_MAX", 1)
-
-
-def old_requester_and_absent_sites():
-    """The daemon of `n2` is paused, `n3` is cut off, and the responder of `n4` is paused. Later requests work."""
-    run = formed(protocol=7)
-    run.pause(run.hosts["n2"])
-    run.block(("n1", "n3"), ("n3", "n1"))
-    run.responders["n4"].pause(45.0)
-    run.request(run.hosts["n1"], None, 2.0)
-    run.advance(45.0)
-    run.clear_faults()
-    run.advance(45.0)
-    request, _ = run.request(run.hosts["n1"], None, 4.0)
-    run.advance(4.0)
-    require(len(request.outcome.replies) == len(request.starts) == 4, f"Q5: {request}")
-
-
-@caught_by(old_requester_and_absent_sites, "Q1")
-def trusts_old_requesters(patch):
-    """A request of a node without permits may always start."""
-    patch.setattr(OldRequesters, "valid_ms", lambda *_: 1000)
 
 
 MUTANTS = mutants_of(__name__)

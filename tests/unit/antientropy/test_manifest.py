@@ -15,7 +15,7 @@ from hypothesis import strategies as st
 from peernode.protocol.clock import COUNTER_BITS, JUMP_HOLD_S
 from peernode.protocol.core.effects import Disconnect
 from peernode.protocol.core.rows import Entry, HeadRow, RecordRow
-from peernode.protocol.errors import CloseReason, ProtocolViolation
+from peernode.protocol.errors import ProtocolViolation
 from peernode.protocol.expiry_encoding import EARLIEST_HLC, counter_expiry, with_counter_flag
 from peernode.protocol.gc import collector
 from peernode.protocol.inputs import Delete, Put
@@ -96,24 +96,14 @@ def pre_horizon_chunk(peer: Peer, session: int = 1) -> bytes:
     )
 
 
-@pytest.mark.parametrize(
-    ("version", "head", "is_served", "is_called"),
-    [(5, 4, True, True), (5, 5, True, False), (4, 4, False, False), (4, 5, True, False), (4, 0, True, False)],
-)
-def test_peer_behind_gc_horizon_gets_manifest_or_is_disconnected(
-    version: int, head: int, is_served: bool, is_called: bool
-) -> None:
-    """A peer that missed purged tombstones gets a manifest, or is disconnected if its protocol is too old.
-
-    A peer with an older protocol version is served normally if it is empty or has missed no purged tombstone.
-    """
-    rig, peer = rig_after_purge(), Peer("b", version=version)
+@pytest.mark.parametrize(("head", "has_manifest"), [(4, True), (5, False)])
+def test_peer_behind_gc_horizon_gets_manifest(head: int, has_manifest: bool) -> None:
+    """A peer gets a manifest only if it has missed purged tombstones."""
+    rig, peer = rig_after_purge(), Peer("b")
     rig.join(peer)
     effects = rig.receive(peer, peer.envelope(Pull(1, [(*AUTHOR, head)], 0, [], None)))
-    assert [chunk.has_manifest for chunk in payloads(effects, Chunk)] == ([is_called] if is_served else [])
-    assert [end.reason for end in effects_of(effects, Disconnect)] == (
-        [] if is_served else [CloseReason.UNSUPPORTED_VERSION]
-    )
+    assert [chunk.has_manifest for chunk in payloads(effects, Chunk)] == [has_manifest]
+    assert not effects_of(effects, Disconnect)
 
 
 def test_pre_horizon_entry_is_ignored_in_gossip_and_resurrected_by_sync() -> None:
@@ -121,7 +111,7 @@ def test_pre_horizon_entry_is_ignored_in_gossip_and_resurrected_by_sync() -> Non
 
     The new entry ranks just above the horizon and remembers the original timestamp.
     """
-    rig, peer = rig_after_purge(), Peer("b", version=5)
+    rig, peer = rig_after_purge(), Peer("b")
     rig.join(peer)
     rig.receive(peer, peer.envelope(Batch(1, 1, 1, [PRE_HORIZON_ENTRY])))
     assert rig.node.queries.root_store.newest(KEYSPACE, PRE_HORIZON_ENTRY.key) is None
@@ -148,7 +138,7 @@ def test_counter_is_pre_horizon_only_if_its_own_timestamp_is_old(hlc: int, stamp
 
     The counter is not deleted, even though it is encoded as a TTL refresh.
     """
-    rig, peer = rig_after_purge(), Peer("b", version=5)
+    rig, peer = rig_after_purge(), Peer("b")
     rig.join(peer)
     group = OriginRows(peer.node_id, 1, [WireEntry(1, KEYSPACE, b"n", hlc, b"0", counter_expiry(1))])
     renews = (((1, with_counter_flag(EARLIEST_HLC)),),)
@@ -161,7 +151,7 @@ def test_counter_is_pre_horizon_only_if_its_own_timestamp_is_old(hlc: int, stamp
 
 def test_pre_horizon_entry_is_not_merged_until_node_is_writable() -> None:
     """A node that cannot write yet skips an entry that is older than the GC horizon and pulls again."""
-    rig, peer = rig_after_purge(run=2), Peer("b", version=5)
+    rig, peer = rig_after_purge(run=2), Peer("b")
     rig.join(peer)
     rig.receive(peer, pre_horizon_chunk(peer))
     assert rig.node.queries.root_store.newest(KEYSPACE, PRE_HORIZON_ENTRY.key) is None
@@ -170,7 +160,7 @@ def test_pre_horizon_entry_is_not_merged_until_node_is_writable() -> None:
 
 def test_chunk_delayed_by_tombstone_age_is_discarded() -> None:
     """After a long process pause, a queued chunk is discarded even if it is read before any timer fires."""
-    rig, peer = rig_after_purge(), Peer("b", version=5)
+    rig, peer = rig_after_purge(), Peer("b")
     rig.join(peer)
     rig.now_s += TOMBSTONE_AGE_S
     rig.receive(peer, pre_horizon_chunk(peer))
@@ -180,7 +170,7 @@ def test_chunk_delayed_by_tombstone_age_is_discarded() -> None:
 @pytest.mark.parametrize(("ahead_ms", "counts"), [(5000, True), (3_600_000, False)])
 def test_peer_gc_horizon_is_adopted_unless_far_in_the_future(ahead_ms: int, counts: bool) -> None:
     """After adopting a peer's GC horizon, a node orders its writes after it, even with a slow clock."""
-    rig, peer = Rig().start(), Peer("b", version=5)
+    rig, peer = Rig().start(), Peer("b")
     rig.join(peer)
     horizon = Horizon(KEYSPACE, rig.now.wall_ms + ahead_ms << COUNTER_BITS)
     end = ManifestTrailer([(*AUTHOR, 5)], [horizon], [])
@@ -198,24 +188,6 @@ def test_peer_gc_horizon_is_adopted_unless_far_in_the_future(ahead_ms: int, coun
         counts,
         {AUTHOR: 5} if counts else {},
     )
-
-
-def test_tombstones_are_kept_while_a_member_lacks_manifest_support() -> None:
-    """A member that cannot read manifests blocks tombstone GC until it is upgraded, even while offline."""
-    rig, peer = Rig(tombstones_kept=0, tombstone_age_s=1).start(), Peer("b")
-    rig.link(peer)
-    rig.receive(peer, peer.signed_record(protocol_max=4))
-    rig.finish_first_sync(peer)
-    rig.handle(Put(None, "default", b"k", b"v"), Delete(None, "default", b"k"))
-    rig.sample_clock(peer)
-    rig.drop_link(peer)
-    rig.wait(5)
-    assert rig.node.queries.root_store.tombstones == 1
-    rig.link(peer)
-    rig.receive(peer, peer.signed_record(1))
-    rig.drop_link(peer)
-    rig.wait(5)
-    assert rig.node.queries.root_store.tombstones == 0
 
 
 @pytest.mark.parametrize(("kept", "left"), [(0, 0), (2, 1), (4, 4), (8, 6), (11, 11), (12, 12), (20, 12)])

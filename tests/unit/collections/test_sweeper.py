@@ -22,7 +22,7 @@ def stored_rows(site: Site) -> list[Entry]:
 
 def correct_clock(site: Site) -> None:
     """Make the node correct its clock, by adding two peers that show it to be ten minutes ahead."""
-    peers, wrong_ms = (Peer("b", version=6), Peer("c", version=6)), site.time_ms
+    peers, wrong_ms = (Peer("b"), Peer("c")), site.time_ms
     join_and_sync(site, *peers)
     for peer in peers:
         site.sample_clock(peer, ahead_ms=-AHEAD_MS)

@@ -123,21 +123,6 @@ def test_a_node_that_starts_offline_delivers_the_events_since_its_start(ages_ms,
     assert read_seqs(reader) == expected
 
 
-@pytest.mark.parametrize(("evicted_seq", "of_other_topic"), [(0, []), (5, ["lost 1"])])
-def test_history_of_unknown_age_is_a_possible_loss(evicted_seq, of_other_topic) -> None:
-    """The first peer runs version 0.5. Subscribers that resume or begin later miss nothing, and get no notice."""
-    ann = Peer("ann", run=5)
-    stream = (ann.node_id, ann.run)
-    rig = Rig(run=10).start()
-    readers = [subscribe(rig, "t"), subscribe(rig, "other"), subscribe(rig, received={stream: evicted_seq})]
-    rig.wait(60)
-    rig.link(ann)
-    response = ReplayResponse([(*stream, evicted_seq)], [(*stream, evicted_seq + 1, EventBody("t", b""))], 0)
-    rig.receive(ann, ann.signed_record(protocol_max=8), ann.envelope(response))
-    readers.append(subscribe(rig))
-    assert list(map(read_seqs, readers)) == [["lost 1"], of_other_topic, [evicted_seq + 1], []]
-
-
 def test_a_replay_passes_on_the_ages_of_events() -> None:
     """The time that an event has spent on this node is added, and an unknown or the greatest age stays as it is."""
     ann, bob = Peer("ann"), Peer("bob")

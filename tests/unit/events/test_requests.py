@@ -66,10 +66,8 @@ def test_request_completes_at_timeout() -> None:
 
 
 def test_request_does_not_wait_for_departed_member() -> None:
-    """A request waits neither for members that have left nor for those too old to support events."""
-    ann, old = Peer("ann"), Peer("old")
-    rig = linked(ann, old)
-    rig.receive(old, old.signed_record(1, protocol_max=1))
+    """A request does not wait for a member that has left."""
+    rig = linked(ann := Peer("ann"))
     rig.handle(PublishRequest("asker", "q", b"?", 1000))
     rig.receive(ann, ann.signed_record(1, left=True))
     assert outcomes(rig.wait(0.5)) == [CollectedReplies(())]

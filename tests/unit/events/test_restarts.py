@@ -67,15 +67,14 @@ def test_events_of_old_runs_arrive_after_those_of_new_ones():
     assert read_seqs(reader) == [1] * 4
 
 
-@pytest.mark.parametrize(("version", "expected"), [(9, [10, 20, 30, 40]), (8, [30, 40])])
-def test_old_runs_are_replayed_to_peers_that_keep_them(version, expected):
-    """A peer of version 0.5 is sent only the last two runs of a publisher."""
+def test_old_runs_are_replayed():
+    """A peer is sent the events of a publisher that has restarted several times since."""
     ann, bob = Peer("ann"), Peer("bob")
     rig = linked(ann)
     rig.link(bob)
-    rig.receive(bob, bob.signed_record(protocol_max=version))
+    rig.receive(bob, bob.signed_record())
     replay(rig, ann, [10, 20, 30, 40])
-    assert replayed_runs(rig, bob, ann) == expected
+    assert replayed_runs(rig, bob, ann) == [10, 20, 30, 40]
 
 
 def test_a_forgotten_run_is_not_delivered_again():

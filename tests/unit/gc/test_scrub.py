@@ -51,7 +51,7 @@ def test_incremental_digests_counts_and_buckets_match_a_recount(
 ) -> None:
     """The digests stay correct while keys expire, tombstones are purged and, in the second half, a scrub runs."""
     monkeypatch.setattr(digests, "SCRUB_ROWS_MAX", 100)
-    rig, peer, rng = Rig(tombstones_kept=20, tombstone_age_s=2).start(), Peer("b", version=5), Random(1)
+    rig, peer, rng = Rig(tombstones_kept=20, tombstone_age_s=2).start(), Peer("b"), Random(1)
     rig.join(peer)
     rig.finish_first_sync(peer)
     rounds, firsts = (

@@ -16,7 +16,7 @@ class Pair:
     """Two nodes with the keyspace `notes`. Writes of the first replicate to the second, whose disk is slow."""
 
     def __init__(self, policy: str) -> None:
-        self.first, self.second, self._peer = Rig("a").start(), Rig("b").start(), Peer("a", run=1, version=5)
+        self.first, self.second, self._peer = Rig("a").start(), Rig("b").start(), Peer("a", run=1)
         self.second.join(self._peer)
         self.second.finish_first_sync(self._peer)
         self.write(CreateKeyspace(None, "notes", policy))

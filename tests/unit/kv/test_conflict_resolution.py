@@ -24,7 +24,7 @@ from peernode.protocol.outcomes import Written
 from peernode.protocol.replica.entry import version_text
 
 from ...sim.cluster.fakes import Disk
-from ..fixtures.node import Peer, Rig, outcomes
+from ..fixtures.node import Rig, outcomes
 
 
 def rig_with_notes(policy: str = MANUAL, disk: Disk | None = None, run: int = 1) -> Rig:
@@ -167,21 +167,3 @@ def test_a_dropped_keyspace_is_read_as_before(policy: str) -> None:
     entry = rig.node.queries.root_store.get(id_text(definition.id), b"k", rig.now)
     assert isinstance(entry, MergedEntry)
     assert entry.value == b"v"
-
-
-@pytest.mark.parametrize("policy", [FWW, MANUAL])
-def test_sibling_policies_are_unavailable_until_members_are_upgraded(policy: str) -> None:
-    """Creating or writing a keyspace with siblings fails while any member is too old to support it."""
-    rig = rig_with_notes(policy)
-    old = Peer("b")
-    rig.link(old)
-    rig.receive(old, old.signed_record(protocol_max=3))
-    rig.commit()
-    rig.finish_first_sync(old)
-    (created,) = outcomes(rig.handle(CreateKeyspace(None, "more", policy))) + outcomes(rig.commit())
-    assert code(created) == "unavailable"
-    (written,) = commit_writes(rig, put(b"v"))
-    assert code(written) == "unavailable"
-    rig.receive(old, old.signed_record(1))
-    rig.commit()
-    assert isinstance(commit_writes(rig, put(b"v"))[0], Written)

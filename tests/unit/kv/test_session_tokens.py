@@ -135,15 +135,6 @@ def test_token_includes_entries_after_a_gap() -> None:
     assert outcomes(other.handle(WaitForHeads(None, token(rig)))) == []
 
 
-def test_token_names_no_unannounced_head_while_a_member_is_older() -> None:
-    """That member would wait for the head even after the gap has closed."""
-    rig, a = Rig("b").start(), Peer("a")
-    rig.link(a)
-    rig.receive(a, a.signed_record(protocol_max=7), a.envelope(batch(5, 5)))
-    rig.commit()
-    assert token_heads(rig) == [(a.node_id, 1, 5)]
-
-
 def test_token_of_earlier_release_is_accepted() -> None:
     """An old token has no issuer, and all its writes exist on some node, so a read simply waits for them."""
     rig, a = Rig("b").start(), Peer("a")

@@ -13,7 +13,6 @@ from peernode.protocol.identity.tickets import CLIENT_TICKET_ERROR, ClientJoinRe
 from peernode.protocol.lifecycle.users import ChangeAccess
 from peernode.protocol.membership.admission.invitations import RedeemTicket
 from peernode.protocol.outcomes import TicketRedeemed
-from peernode.protocol.versions import PROTOCOL_MAX
 
 from ..fixtures.messages import ALICE, key
 from ..fixtures.node import Rig, outcomes
@@ -28,9 +27,9 @@ def rig(monkeypatch: pytest.MonkeyPatch) -> Rig:
     return rig
 
 
-def as_client(rig: Rig, joiner: int = 5, protocol_max: int = PROTOCOL_MAX) -> RedeemTicket:
+def as_client(rig: Rig, joiner: int = 5) -> RedeemTicket:
     command = redeem(rig, joiner)
-    request = ClientJoinRequest(*astuple(replace(command.request, protocol_max=protocol_max)))
+    request = ClientJoinRequest(*astuple(command.request))
     return replace(command, request=request)
 
 
@@ -64,11 +63,10 @@ def test_use_of_a_users_ticket_counts_before_it_is_durable(rig: Rig) -> None:
     assert len(rig.node.queries.users.rows) == 3
 
 
-def test_users_ticket_refuses_nodes_and_old_or_late_clients(rig: Rig) -> None:
+def test_users_ticket_refuses_nodes_and_late_clients(rig: Rig) -> None:
     """None of these attempts counts as a use."""
     add_user_ticket(rig)
     assert refusal(rig, redeem(rig)) == CLIENT_TICKET_ERROR
-    assert refusal(rig, as_client(rig, protocol_max=0)).endswith("upgrade this client")
     rig.now_s += 2
     assert refusal(rig, as_client(rig)) == "the ticket has expired"
     assert [row.uses_left for row in rig.node.queries.tickets] == [1]

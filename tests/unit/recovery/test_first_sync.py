@@ -57,7 +57,7 @@ def test_first_sync_does_not_wait_forever_for_future_rows() -> None:
 
 def test_all_but_last_chunk_of_first_sync_set_more_follows() -> None:
     """`more_follows` lets the store wait for the next chunk, and write its key index once for many chunks."""
-    rig, peer = Rig().start("a:1"), Peer("a", version=5)
+    rig, peer = Rig().start("a:1"), Peer("a")
     rig.join(peer)
     flags = []
     for index in range(3):

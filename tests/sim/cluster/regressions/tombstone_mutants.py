@@ -255,12 +255,6 @@ def clock_ignores_gc_horizon(patch):
     patch.setattr(HybridClock, "try_observe", noop)
 
 
-@caught_by(tombstones.stale_node_on_old_protocol, "C1")
-def serves_stale_peer_without_manifests(patch):
-    """A peer that is behind the GC horizon is served although its protocol has no manifests."""
-    patch.setattr(SyncSender, "_on_pull", lambda self, _, link, __, it: self.on_pull(link.id, it))
-
-
 @caught_by(tombstones.old_version_arrives_during_manifest, "E2")
 def losing_version_implies_delete(patch):
     """A manifest is expected to list every version that arrived, even those that this node never stored."""

@@ -8,7 +8,6 @@ holds, and it removes the entries that the manifest omits. test_regressions.py r
 from __future__ import annotations
 
 from collections.abc import Callable
-from dataclasses import replace
 
 from peernode.protocol.core.rows import MetaRow
 from peernode.protocol.inputs import Put
@@ -496,21 +495,6 @@ def written_with_slow_clock() -> None:
     cluster.advance(CALM_S)
     cluster.heal()
     expect(cluster.visible_values(), PRESENT)
-
-
-def stale_node_on_old_protocol() -> None:
-    """A node behind the GC horizon reconnects with a protocol version that lacks manifests, and is upgraded later."""
-    cluster = cluster_with_key(2)
-    a, c = cluster.nodes
-    cluster.isolate(c)
-    cluster.delete_and_purge(a, KEY)
-    cluster.plan = replace(cluster.plan, protocol=4)
-    cluster.link(a, c)
-    cluster.advance(3 * CALM_S)
-    cluster.isolate(c)
-    cluster.plan = replace(cluster.plan, protocol=5)
-    cluster.heal()
-    expect(cluster.visible_values(), ABSENT)
 
 
 def relisted_after_a_failed_commit() -> None:

@@ -15,7 +15,7 @@ from .cluster import PlacedCluster
 
 
 def test_impossible_keyspaces_are_refused(monkeypatch):
-    """The causes are the policy, the name, existing keys, the tags, the capacity and an older member."""
+    """The causes are the policy, the name, existing keys, the tags and the capacity."""
     monkeypatch.setattr(assignments, "LOCAL_REPLICAS_MAX", 3)
     cluster = PlacedCluster("a")
     cluster.request(cluster.first, lambda ref: Put(ref, "used", b"k", b"v"))
@@ -24,8 +24,6 @@ def test_impossible_keyspaces_are_refused(monkeypatch):
     assert "zone=eu" in cluster.create(on=(("zone", ("eu",)),)).message
     assert cluster.create(shards=2).is_new
     assert cluster.create("second", shards=2).code == "overloaded"
-    cluster.add("b", protocol_max=5)
-    assert "b cannot use" in cluster.create("second").message
 
 
 def test_concurrent_requests_create_one_keyspace():
