@@ -77,7 +77,8 @@ class NodeMonitor:
                 channel = channel or self._connect(TIMEOUT_S)
                 methods = channel.call(requests.info())["methods"]
                 self._last_health = health_of(boot_time_s() - started_s, HEALTHY_S, DEGRADED_S)
-                self._pending_probe, self.is_unreachable, self.silent_path = None, False, None
+                self._pending_probe = self.silent_path = None
+                self.is_unreachable = False
                 self.is_behind = "kv.token" in methods and self._is_behind_session(channel)
             except PeernodeError as failure:
                 self._last_health = "down"

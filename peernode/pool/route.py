@@ -11,7 +11,7 @@ still respond in time.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Mapping
-from contextlib import contextmanager, nullcontext
+from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
 from itertools import filterfalse
 from typing import Any, Generic, Literal, NamedTuple, TypeVar
 
@@ -22,7 +22,7 @@ from ..client.transport.fork_safety import PerProcess
 from ..client.transport.reconnect import is_unsynced_error
 from ..method_table import METHOD_TABLE, MethodSpec
 from ..resilience.balance import Balancer, LeastInFlight, NoNode, RoundRobin, Weighted
-from ..resilience.circuit import CircuitBreaker
+from ..resilience.circuit import CircuitBreaker, CircuitOpen
 from ..resilience.health_probes import Health
 from ..system.boot_clock import monotonic_s
 from ..system.signal_safe_lock import SignalSafeLock
@@ -122,6 +122,14 @@ class NodeRouter:
                 f"no node is available: {failure.message}", hint=failure.hint, retryable=True
             ) from None
 
+    def each_node(self) -> Iterator[tuple[str, AbstractContextManager[None]]]:
+        """Yield each node once, the best first, with a context that suppresses `NoDaemon` unless it is the last."""
+        tried: tuple[str, ...] = ()
+        while True:
+            tried += (self.choose(tried=tried),)
+            has_more = any(self.balancer.weight(node) for node in self.balancer.nodes if node not in tried)
+            yield tried[-1], suppressing_no_daemon() if has_more else self.last_attempt()
+
     def choose(self, method: str = "", tried: tuple[str, ...] = ()) -> str:
         """Select one of the healthiest nodes that are not in `tried`. Raises `NoNode` if none is left.
 
@@ -141,6 +149,16 @@ class NodeRouter:
             if self._sticky_node not in self.balancer.nodes or self._sticky_node in skip:
                 self._sticky_node = self.balancer.next(skip)
             return self._sticky_node
+
+
+@contextmanager
+def suppressing_no_daemon() -> Iterator[None]:
+    try:
+        yield
+    except Closed:
+        raise
+    except NoDaemon:
+        pass
 
 
 class RoutedCall(Generic[T]):
@@ -163,12 +181,14 @@ class RoutedCall(Generic[T]):
         node = self._route.choose(self._request.method, self._tried)
         self._tried, self._is_sent = (*self._tried, node), False
         breaker, in_flight = self._route.breaker(node), self._route.balancer.under_way
-        is_last_resort = breaker.state != "closed" and self._route.available_nodes() <= {node}
         try:
             in_flight[self] = node
-            with nullcontext() if is_last_resort else breaker:
+            is_admitted = False
+            with suppress(CircuitOpen), breaker:
+                is_admitted = True
                 yield node
-            if is_last_resort:
+            if not is_admitted:  # No better node is left, or another call is the breaker's trial.
+                yield node
                 self._route.reset_breaker(node)
         except PeernodeError as failure:
             self._is_sent &= UNSENT not in failure.details
