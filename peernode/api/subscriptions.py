@@ -121,6 +121,10 @@ class NotificationSink:
         return self.login.user if self.login else ""
 
     @property
+    def has_subscriptions(self) -> bool:
+        return bool(self._subscriptions)
+
+    @property
     def has_state(self) -> bool:
         """Whether earlier requests have left subscriptions, tracked keys or anything else to clean up."""
         return bool(self._subscriptions or self._close_callbacks)

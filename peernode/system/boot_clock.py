@@ -41,12 +41,12 @@ class SuspendDetector:
     """Notices a suspend by the boot clock's lead over the monotonic clock."""
 
     def __init__(self) -> None:
-        self._lead_s = boot_time_s() - monotonic_s()
+        self._lead_s = boot_time_s() - time.monotonic()
 
     def take_slept_s(self) -> float:
         """Return for how long the machine has been suspended since the last call, or 0."""
         # In this order, a delay between the readings can only make the lead appear smaller.
-        slept_s = boot_time_s() - monotonic_s() - self._lead_s
+        slept_s = boot_time_s() - time.monotonic() - self._lead_s
         if slept_s < SUSPEND_S_MIN:
             return 0.0
         self._lead_s += slept_s

@@ -15,6 +15,7 @@ therefore checks that its number is still its own.
 from __future__ import annotations
 
 import os
+import sys
 from _thread import allocate_lock, start_new_thread
 from collections.abc import Callable
 from errno import EBADF
@@ -68,8 +69,9 @@ class OwnedSocket(socket):
         if self.is_owned():
             super().close()
 
-    def __del__(self) -> None:
-        self.close()
+    def __del__(self, is_finalizing: Callable[[], bool] = sys.is_finalizing) -> None:
+        if not is_finalizing():  # by then, this module's names may be gone
+            self.close()
 
 
 def inode_of(fd: int) -> Inode | None:

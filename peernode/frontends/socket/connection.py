@@ -252,9 +252,10 @@ class SocketConnection:
     def dismiss(self) -> None:
         """Close the connection because the daemon stops, after sending as much output as the socket accepts.
 
-        If no write is in progress, the client is told that its unanswered requests have had no effect.
+        If no write is in progress, the client is told that its unanswered requests have had no effect. A subscriber
+        is not, because it may expect only notifications.
         """
-        if self._in_flight == self._reads_in_flight:
+        if self._in_flight == self._reads_in_flight and not self._sink.has_subscriptions:
             self._enqueue(connection_error(STOPPING))
         self.flush()
         self.close()
