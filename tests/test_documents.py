@@ -196,8 +196,8 @@ def example() -> dict[str, bytes | str]:
     chains_a = certificates.issue_first_chains(cluster.private, key_a.node_id)
     a = Ed25519Keys(key_a, chains_a)
     b = Ed25519Keys(key_b, a.issue(key_b.node_id))
-    hello_a = Hello(1, 1, a.cluster_id, a.node_id, RUN, 0, RUN, bytes([6]) * 16)
-    hello_b = Hello(1, 1, b.cluster_id, b.node_id, RUN, RUN - 1, RUN, bytes([7]) * 16)
+    hello_a = Hello(9, 9, a.cluster_id, a.node_id, RUN, 0, RUN, bytes([6]) * 16)
+    hello_b = Hello(9, 9, b.cluster_id, b.node_id, RUN, RUN - 1, RUN, bytes([7]) * 16)
     registry = build_registry()
     dialler = Handshake(a, registry, hello_a, b.node_id, dialled=True)
     listener = Handshake(b, registry, hello_b, a.node_id, dialled=False)
@@ -205,13 +205,13 @@ def example() -> dict[str, bytes | str]:
     confirm, _ = dialler.receive(FrameKind.HELLO, frame_b[HEADER.size :])
     listener.receive(FrameKind.HELLO, frame_a[HEADER.size :])
     _, established = listener.receive(FrameKind.ENVELOPE, confirm[HEADER.size :])
-    assert established is not None and established.version == 1
+    assert established is not None and established.version == 9
     entry = Entry(define(DEFAULT_KEYSPACE).id, b"k", RUN << 16, a.node_id, RUN, 1, b"v")
     signer = EnvelopeSigner(a, registry, run=RUN)
     batch = signer.sign(Batch(RUN, 1, 1, to_rows([entry])), seq=1, hlc=entry.hlc)
     table = MemberTable(lambda: (a.node_id, RUN, 0))
     ticket = Ticket(id_of(bytes([5]) * 16, a.node_id), bytes([5]) * 16, a.cluster_key, ("127.0.0.1:7755",))
-    challenge = JoinChallenge(1, 1, chains_a.chain, bytes([8]) * 16)
+    challenge = JoinChallenge(9, 9, chains_a.chain, bytes([8]) * 16)
     answer = answer_challenge(ticket, key_b, challenge, chains_a.chain[0], bytes([9]) * 16)
     return {
         "cluster public key": a.cluster_key,

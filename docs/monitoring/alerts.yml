@@ -27,10 +27,7 @@ groups:
           description: "Run 'peernode leaf list --away 10m' to see its last contact. If it is permanently gone, run 'peernode user revoke NAME ID'."
       - alert: PeernodeSiteProblem
         # This includes sites whose leaf has never connected. The range keeps it firing while a site flaps.
-        # A daemon of version 0.6 has only the second metric, which counts absences too.
-        expr: >-
-          max by (job, user, id) (max_over_time(peernode_leaf_other_problem_seconds[5m])
-          or max_over_time(peernode_leaf_problem_seconds[5m])) > 600
+        expr: max by (job, user, id) (max_over_time(peernode_leaf_other_problem_seconds[5m])) > 600
         labels: {severity: warning}
         annotations:
           summary: "The site of {{ $labels.user }} has had a problem for {{ $value | humanizeDuration }}"

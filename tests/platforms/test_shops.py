@@ -14,7 +14,7 @@ import pytest
 from peernode.version import VERSION
 
 from ..e2e.nat.shops.chain import PAGE, SCHEMA, Recipe
-from ..release import NEWEST, PROTOCOL_8, VERSIONS
+from ..release import NEWEST, VERSIONS
 from .booting import Machine
 from .downloads import build_wheel, run
 from .shop_chains import AS_TILL, INSTALL, MAIL, SERVER_ADDRESS, TRIAL, Chain, layers, source_of, tools
@@ -85,20 +85,6 @@ def set_up(chain):
 def test_a_shop_of_the_newest_release_is_upgraded_and_returns(bare_chain, tmp_path):
     """It was set up with the recipe of that release, and keeps selling. It returns by itself, and on request."""
     upgrade_and_return(bare_chain, NEWEST, tmp_path)
-
-
-def test_a_shop_of_0_5_is_upgraded_and_returns(bare_chain, tmp_path):
-    """It returns to 0.5 only until it has moved over to the services of today's recipe."""
-    chain, server = bare_chain, bare_chain.server
-    old = upgrade_and_return(chain, PROTOCOL_8, tmp_path)
-
-    move = Recipe(PAGE.with_name("from-0.5.md"))
-    server.run("\n".join((*old.commands("7"), *move.commands("Server"), *move.commands("Shops"))))
-    chain.await_shop("systemctl status 'peernode-reply-*' | grep -e --kill-after")
-    chain.check(VERSION)
-    code, output = chain.upgrade("0.5.0", SHORT_TRIAL_S)
-    assert (code, "switched back" in output) == (8, True), output
-    chain.check(VERSION)
 
 
 def upgrade_and_return(chain, commit, directory):
