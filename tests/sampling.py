@@ -110,7 +110,10 @@ def undrawn_seeds(items, text):
     groups = defaultdict(list)
     for item in items:
         if item.get_closest_marker("drawn_seed"):
-            groups[item.nodeid.replace(f"[{item.callspec.params['seed']}", "[", 1)].append(item)
+            seed = item.callspec.params["seed"]
+            others = case_of(item).split("-")
+            others.remove(str(seed))
+            groups[f"{function_of(item)}[{'-'.join(others)}]"].append(item)
     for group, cases in groups.items():
         [size] = cases[0].get_closest_marker("drawn_seed").args
         start = Random(f"{text} {group}").randrange(len(cases)) if text else 0

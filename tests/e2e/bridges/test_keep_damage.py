@@ -140,6 +140,7 @@ def test_the_daily_check_survives_restarts(bridges):
     assert shop.receiver.stop() == 0 and shop.record() == checked
     shop.change(orphan_an_index, restarts_sender=False)
     shop.receive(prefix=A_DAY_LATER).wait_for_output("shop.db is damaged")
+    wait_until(lambda: shop.record() != checked, TIMEOUT_S, "the record of the check")
     assert read_record(other_record).at_s < checked.at_s + 86400 < shop.record().at_s
 
 

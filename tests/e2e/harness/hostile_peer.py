@@ -17,6 +17,7 @@ from peernode.protocol.identity.certificates import certificate_identity
 from peernode.protocol.identity.keys import Ed25519Keys
 from peernode.protocol.membership.record import MemberRecord
 from peernode.protocol.types import NodeId, Payload
+from peernode.protocol.versions import PROTOCOL_MAX, PROTOCOL_MIN
 from peernode.protocol.wire.envelope import DOMAIN, Envelope, EnvelopeHeader
 from peernode.protocol.wire.frames import FrameDecoder, FrameKind, frame
 from peernode.protocol.wire.hello import HELLO_DOMAIN, Close, Handshake, Hello, SignedBody, read_close
@@ -65,7 +66,7 @@ class HostilePeer:
         """Return a valid HELLO message with the fields in `changes` replaced."""
         nonce = Random(self.run).randbytes(16)
         cluster, node = self.keys.cluster_id, self.keys.node_id
-        honest = Hello(1, 2, cluster, node, self.run, self.run - 1, self.run, nonce)
+        honest = Hello(PROTOCOL_MIN, PROTOCOL_MAX, cluster, node, self.run, self.run - 1, self.run, nonce)
         return msgspec.structs.replace(honest, **changes)
 
     def send_hello(self, hello: Hello, sign: Callable[[bytes], bytes] | None = None) -> None:

@@ -339,17 +339,17 @@ def test_invalid_message_closes_the_link_with_its_reason(
 
 
 def test_a_message_of_an_unknown_version_names_both_ranges(cluster: Cluster) -> None:
-    """A version 3 message on a version 2 link is rejected. CLOSE and the log name both version ranges."""
+    """A message of a later version than its link's is rejected. CLOSE and the log name both version ranges."""
     told = (
-        "received a message of version 3: this node speaks protocol versions 9 to 10, "
-        "the peer said it speaks 1 to 2"
+        "received a message of version 11: this node speaks protocol versions 9 to 10, "
+        "the peer said it speaks 9 to 10"
     )
     with (
         expect_violation(cluster.a, CloseReason.UNSUPPORTED_VERSION, told),
         HostilePeer(cluster.mallory, cluster.a.address) as mallory,
     ):
         mallory.handshake()
-        mallory.send(mallory.signed_frame(HEARTBEAT, v=3))
+        mallory.send(mallory.signed_frame(HEARTBEAT, v=11))
 
         assert mallory.receive_close() == Close(CloseReason.UNSUPPORTED_VERSION, told)
 

@@ -283,13 +283,15 @@ def test_abandoned_iterators_do_not_affect_later_calls(on: Clients) -> None:
 
 
 def test_repeated_request_id_is_idempotent(pair: Daemons, on: Clients) -> None:
-    """Reusing a request id, even from another client, returns the first write's version and writes nothing."""
+    """A retry, even from another client, gets the first write's version. Another value is refused."""
     a, _ = on
     first = a.put("k", "first", request_id=b"sixteen bytes id")
-    again = run_json(pair, "set", "k", "again", "--request-id", "sixteen bytes id", "--node", "a")
+    again = run_json(pair, "set", "k", "first", "--request-id", "sixteen bytes id", "--node", "a")
+    other = run_command(pair, "set", "k", "other", "--request-id", "sixteen bytes id", "--node", "a")
     short = run_command(pair, "set", "k", "v", "--request-id", "short", "--node", "a")
 
     assert (again["version"], a.get("k").value) == (first, b"first")
+    assert other.returncode == 2 and "other content" in other.stderr
     assert (short.returncode, short.stderr) == (
         2,
         "error: a request_id must have 16 to 64 random bytes\n",

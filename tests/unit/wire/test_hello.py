@@ -96,10 +96,10 @@ def test_only_the_dialler_can_request_a_probe() -> None:
 
 def test_without_a_common_version_both_ends_name_both_ranges() -> None:
     """Both the older and the newer node get an error that lists both version ranges."""
-    a, b = alice(hello(ALICE, 1, 2)), bob(hello(BOB, 3, 4))
+    a, b = alice(hello(ALICE, 9, 10)), bob(hello(BOB, 11, 12))
     ranges = {
-        f"{node_text(ALICE.node_id)[:8]} speaks protocol versions 1 to 2",
-        f"{node_text(BOB.node_id)[:8]} speaks protocol versions 3 to 4",
+        f"{node_text(ALICE.node_id)[:8]} speaks protocol versions 9 to 10",
+        f"{node_text(BOB.node_id)[:8]} speaks protocol versions 11 to 12",
     }
     for fault, detail in (rejection(a, b.hello()), rejection(b, a.hello())):
         assert (fault, set(detail.split(", "))) == (CloseReason.UNSUPPORTED_VERSION, ranges)
