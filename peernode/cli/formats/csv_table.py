@@ -26,6 +26,8 @@ ROWS_ABOVE_MAX = 20
 UNSUPPORTED_COLUMNS = ("keyspace", "ttl", *EXPIRY_FIELDS)
 """Ignoring one of these would put keys into the wrong keyspace, or keep them for ever."""
 MARKDOWN_RULE = re.compile(r"[|: ]*+---[-|: ]*+")
+COMMENT = re.compile(r"\s*+#++\s")
+"""Matches a line that was probably meant as a comment, which CSV does not have. `#general` is an ordinary key."""
 
 TableRow = tuple[int, int, NewItem | Skipped]
 """The number of a row's first line, the row's size, and its item."""
@@ -75,6 +77,7 @@ class BoundedLines:
         self._text = text
         self.number = 0
         self.row_size = 0
+        self.is_comment = False
 
     def begin_row(self) -> None:
         self.row_size = 0
@@ -82,6 +85,8 @@ class BoundedLines:
     def __iter__(self) -> Iterator[str]:
         while line := self._text.readline(LINE_BYTES_MAX):
             self.number += 1
+            if not self.row_size:
+                self.is_comment = COMMENT.match(line) is not None
             self.row_size += len(line)
             if self.row_size >= LINE_BYTES_MAX:
                 raise ValueError(f"a row has more than {LINE_BYTES_MAX} characters")
@@ -142,7 +147,10 @@ def read_rows(lines: BoundedLines, header: CsvHeader) -> Iterator[TableRow]:
             if (row := next(rows, None)) is None:
                 return
             is_rule = rows.line_num == 1 and MARKDOWN_RULE.fullmatch(header.delimiter.join(row))
-            if any(cell.strip() for cell in row) and not is_rule:
+            if lines.is_comment:
+                reason = "the line looks like a comment; remove it, or quote its first cell"
+                yield number, lines.row_size, Skipped(b"", reason, is_failure=True)
+            elif any(cell.strip() for cell in row) and not is_rule:
                 yield number, lines.row_size, parse_row(row, header)
         except (csv.Error, ValueError) as error:
             if lines.number > number or isinstance(error, ValueError):

@@ -10,7 +10,8 @@ import os
 import re
 import sys
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import closing, contextmanager
+from hashlib import sha256
 from pathlib import Path
 from typing import BinaryIO, NamedTuple
 
@@ -18,7 +19,7 @@ from ...client import NewItem, PeernodeError
 from .csv_table import ROWS_ABOVE_MAX, TableRow, parse_header, read_table
 from .directory import Skipped, read_directory, walk_paths
 from .dotenv import ENV_BYTES_MAX, read_env
-from .json_documents import JQ_CONVERSIONS, KEY_FIELDS, detect_kind, extract_items, without_repeats
+from .json_documents import JQ_CONVERSIONS, KEY_FIELDS, detect_kind, extract_items
 from .jsonl import (
     BlobVerifier,
     FileItem,
@@ -135,7 +136,7 @@ def open_file(name: str, file: BinaryIO, explicit_kind: str | None) -> ImportSou
     try:
         if kind == "csv":
             rows = read_table(opened.text_stream(), notes)
-            return ImportSource(kind, until_error(name, from_table(name, rows)), notes)
+            return ImportSource(kind, until_error(name, without_repeats(from_table(name, rows))), notes)
         if kind == "env":
             return ImportSource(kind, from_items(read_env(opened.read_all(ENV_BYTES_MAX))), notes)
         document = opened.read_document()
@@ -144,7 +145,7 @@ def open_file(name: str, file: BinaryIO, explicit_kind: str | None) -> ImportSou
             records = from_lines("entry ", parse_entries(document), notes, [])
             return ImportSource(kind, until_error(name, records), notes)
         items, notes = extract_items(document, kind)
-        return ImportSource(kind, until_error(name, from_items(without_repeats(items))), notes)
+        return ImportSource(kind, until_error(name, without_repeats(from_items(items))), notes)
     except RecursionError:
         raise PeernodeError(f"{name}: {TOO_DEEP}", code="invalid") from None
     except ValueError as error:
@@ -244,10 +245,39 @@ def from_table(name: str, rows: Iterator[TableRow]) -> Iterator[ImportRecord]:
         )
 
 
-def until_error(name: str, records: Iterator[ImportRecord]) -> Iterator[ImportRecord]:
-    """Yield `records`, turning a parse error into a final failed record, so earlier ones are imported."""
+def without_repeats(records: Iterator[ImportRecord]) -> Iterator[ImportRecord]:
+    """Yield `records`, with a failure in place of each one that would give an earlier key another value.
+
+    A table may exceed the memory, so the digests of its rows are kept in a temporary database.
+    """
+    import sqlite3  # only these formats need it
+
     try:
-        yield from records
+        with closing(sqlite3.connect("")) as seen:
+            seen.execute("CREATE TABLE seen (key PRIMARY KEY, value) WITHOUT ROWID")
+            for record in records:
+                if isinstance(item := record.content, NewItem):
+                    row = sha256(item.key).digest()[:16], sha256(item.value).digest()[:16]
+                    is_new = seen.execute("INSERT OR IGNORE INTO seen VALUES (?, ?)", row).rowcount
+                    if not is_new and row not in seen.execute("SELECT * FROM seen WHERE key = ?", row[:1]):
+                        reason = "an earlier entry has the same key, with another value"
+                        record = record._replace(content=Skipped(record.name, reason, is_failure=True))
+                yield record
+    except sqlite3.OperationalError as error:
+        raise ValueError(f"cannot write a temporary file: {error}; set TMPDIR to another directory") from None
+
+
+def until_error(name: str, records: Iterator[ImportRecord]) -> Iterator[ImportRecord]:
+    """Yield `records`, turning a parse error into a final failed record, so earlier ones are imported.
+
+    A record without a key fails too. With --prefix, it would otherwise be stored under the bare prefix.
+    """
+    try:
+        for record in records:
+            if not isinstance(record.content, Skipped) and not record.content.key:
+                empty = Skipped(record.name or os.fsencode(name), "the key is empty", is_failure=True)
+                record = record._replace(content=empty)
+            yield record
     except (ValueError, RecursionError) as error:
         reason = (
             TRUNCATED

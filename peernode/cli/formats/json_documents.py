@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from base64 import b64decode
 from collections.abc import Iterator
-from hashlib import sha256
+from itertools import chain
 from typing import Any
 
 from ...client import NewItem
@@ -99,19 +99,6 @@ def extract_items(document: object, kind: str) -> tuple[ParsedItems, list[str]]:
     raise ValueError(f"the input is not in the {kind} format")
 
 
-def without_repeats(items: ParsedItems) -> ParsedItems:
-    """Yield `items`, with a failure in place of each one that would overwrite an earlier one."""
-    digests = set()  # the keys of nested settings can be far larger than the file
-    for item in items:
-        if isinstance(item, Skipped):
-            yield item
-        elif (digest := sha256(item.key).digest()) in digests:
-            yield Skipped(item.key, "an earlier entry has the same key", is_failure=True)
-        else:
-            digests.add(digest)
-            yield item
-
-
 # Exports
 
 
@@ -125,9 +112,9 @@ def read_etcd_range(rows: list[Any], *, has_more: bool) -> tuple[ParsedItems, li
     notes = []
     if leased := sum(row.get("lease", "0") != "0" for row in rows if isinstance(row, dict)):
         notes.append(f"leases are not imported; leased keys that will not expire: {leased}")
-    if has_more:
-        notes.append("etcd has more keys than this export contains; check the --limit option of etcdctl")
-    return decode_rows(rows), notes
+    reason = "etcd has more keys than it contains; export again without --limit"
+    rest = [Skipped(b"the export", reason, is_failure=True)] if has_more else []
+    return chain(decode_rows(rows), rest), notes
 
 
 def read_consul_export(rows: list[Any]) -> tuple[ParsedItems, list[str]]:
@@ -169,20 +156,25 @@ def decode_rows(
             )
 
 
-def flatten_etcd_node(node: object) -> ParsedItems:
-    """Yield an item for each key in a tree of etcd's v2 API, whose keys and values are plain text."""
+def flatten_etcd_node(node: object, ttl_ms: int | None = None) -> ParsedItems:
+    """Yield an item for each key in a tree of etcd's v2 API, whose keys and values are plain text.
+
+    A key expires with the directories above it, whose shortest TTL is `ttl_ms`.
+    """
+    if isinstance(node, dict) and node.get("ttl") is not None:
+        own_ms = int(to_json_text(node["ttl"])) * 1000
+        ttl_ms = own_ms if ttl_ms is None else min(own_ms, ttl_ms)
     match node:
         case {"dir": True, "nodes": [*children]}:
             for child in children:
-                yield from flatten_etcd_node(child)
+                yield from flatten_etcd_node(child, ttl_ms)
         case {"dir": True, "key": str(key)}:
             reason = "the directory is empty, or was listed without recursive=true"
             yield Skipped(key.encode(errors="replace"), reason, is_failure=True)
         case {"dir": True}:  # the root of an empty store
             pass
-        case {"key": str(key), "value": str(value), **rest}:
-            ttl_s = str(rest.get("ttl", ""))
-            yield text_item(key, value, int(ttl_s) * 1000 if ttl_s else None)
+        case {"key": str(key), "value": str(value)}:
+            yield text_item(key, value, ttl_ms)
         case _:
             yield Skipped(
                 to_json_text(node).encode(errors="replace"), "it has no key or no value", is_failure=True

@@ -105,7 +105,7 @@ def read(
                     "RAW": "${HOME} # \\n",
                     "EMPTY": "",
                 },
-                ["LONELY: the line names a variable, but it has no value"],
+                ["line 6: LONELY names a variable, but has no value"],
             ),
         ),
         ("prod.ENV", "A=1\nno binding at all\n", ("env", {"A": "1"}, ["line 2: expected NAME=VALUE"])),
@@ -291,13 +291,13 @@ def test_dotenv_comment_is_not_part_of_the_value(tmp_path: Path) -> None:
 
 
 def test_keys_without_their_values_are_refused(tmp_path: Path) -> None:
-    """The output of `etcdctl get --keys-only` is rejected. A partial etcd export causes a warning."""
+    """The output of `etcdctl get --keys-only` is rejected. A partial etcd export is reported."""
     with pytest.raises(PeernodeError, match=r"the export has no values, .* without --keys-only"):
         read(tmp_path, "etcd.json", ETCD.replace(',"value":"YmFy"', ""))
     _, keys, told = read(tmp_path, "etcd.json", ETCD.replace('"count"', '"more":true,"count"'))
-    assert (keys["foo"], told[-1]) == (
+    assert (keys["foo"], told[0]) == (
         "bar",
-        "etcd has more keys than this export contains; check the --limit option of etcdctl",
+        "the export: etcd has more keys than it contains; export again without --limit",
     )
 
 

@@ -52,6 +52,10 @@ def items_in(name: str) -> list[NewItem]:
         ("x.txt", "| Key | Value |\n|:----|-------|\n| a   | 1     |\n", {"a": "1"}),
         ("x.txt", "Settings\n\nKEY;VALUE\na;1,5\n", {"a": "1,5"}),
         (".env", "a='${b}'\nLog:Level=$1\n", {"a": "${b}", "Log:Level": "$1"}),
+        ("x.csv", "key,value\na,1\na,1\n", {"a": "1"}),
+        ("x.csv", 'key,value\n#general,1\n"# b","2\n# c"\n', {"#general": "1", "# b": "2\n# c"}),
+        (".env", "a=1\na=2\n", {"a": "2"}),
+        (".env", "export a='$a $(b) c=1' # $a\nexport b=\"1 C=2\"\n", {"a": "$a $(b) c=1", "b": "1 C=2"}),
         ("x", '{"backup": "daily"}', {"backup": "daily"}),
         ("x", '{"policy": "deny", "version": 2}', {"policy": "deny", "version": "2"}),
         ("x.json", '{"header": {"revision": 7}, "a": 1}', {"header/revision": "7", "a": "1"}),
@@ -64,6 +68,60 @@ def test_file_is_read_as_meant(name: str, content: str, meant: dict[str, str]) -
     """Padding, quotes and names that resemble another format do not change what is imported."""
     assert dry_run(name, content)[0] == 0
     assert {item.key.decode(): item.value.decode() for item in items_in(name)} == meant
+
+
+@pytest.mark.parametrize(
+    "value",
+    [
+        *("pa$$word", "pa$$WORD", "pa$sword", "$ecret", "x$Y7", "5$", "$5 a month", "^a(b)$", "k$(!2)x`y"),
+        *("$2b$12$R9h/cIPz0gi.URNNX3kh2O", "$argon2id$v=19$m=65536,t=3,p=4$c2FsdA$RDESC"),
+        *("host=db user=app", "-Xmx1g -Dmode=fast", "--env MODE=fast", "Server=db;User Id=sa", "C:\\dir\\"),
+    ],
+)
+def test_ordinary_env_value_is_stored_as_it_is(value: str) -> None:
+    """Passwords, hashes and options are not taken for the syntax of a shell."""
+    assert dry_run(".env", f"A={value}\n")[0] == 0
+    assert items_in(".env") == [NewItem(b"A", value.encode())]
+
+
+@pytest.mark.parametrize(
+    "line",
+    [
+        *("B=$a/bin", "B=x$a", 'B="$HOME/bin"', "B=/bin:$PATH", "B=${a}", 'B="5\\$"', "B=$'x'"),
+        *("B=$(hostname)", 'B="x$(date +%s)"', "B=`hostname`", "B=$((1+2))"),
+        *("export B=1 C=2", "export b=1 c=2", "B=1 C=2", "B=1; export C=2", "B=1 && C=2", "B=1 \\"),
+    ],
+)
+def test_env_line_that_needs_a_shell_is_a_failure(line: str) -> None:
+    """A line to which a shell would give another value is named and left out."""
+    code, messages = dry_run(".env", f"a=1\r\n\r\n{line}\r\n")
+    assert (code, "failed line 3: " in messages, items_in(".env")) == (1, True, [NewItem(b"a", b"1")])
+
+
+def test_etcd_2_key_expires_with_its_directory() -> None:
+    """A key gets the shortest TTL of itself and the directories above it."""
+    keys = [
+        {"key": "a", "value": ""},
+        {"key": "b", "value": "", "ttl": 5},
+        {"key": "c", "value": "", "ttl": 99},
+    ]
+    nodes = [{"dir": True, "ttl": 30, "nodes": [{"dir": True, "nodes": keys}]}, {"key": "d", "value": ""}]
+    assert dry_run("x.json", json.dumps({"action": "get", "node": {"dir": True, "nodes": nodes}}))[0] == 0
+    assert [item.ttl_ms for item in items_in("x.json")] == [30_000, 5000, 30_000, None]
+
+
+def test_search_for_repeated_keys_keeps_no_rows_in_memory() -> None:
+    """A repeated key is found after many rows, in less memory than their digests would take."""
+    Path("x.csv").write_text("key,value\n" + "".join(f"{row},1\n" for row in range(20_000)) + "0,2\n")
+    with open_source("x.csv", [], None) as source:
+        next(source.records)
+        tracemalloc.start()
+        try:
+            failed = [record.name for record in source.records if not isinstance(record.content, NewItem)]
+            _, peak = tracemalloc.get_traced_memory()
+        finally:
+            tracemalloc.stop()
+    assert (failed, peak < 500_000) == ([b"x.csv:20002"], True)
 
 
 @pytest.mark.parametrize("content", [ETCD_2, ETCD_2.replace("\n", "")])
@@ -85,12 +143,23 @@ def test_etcd_2_is_read(content: str) -> None:
         ("x.csv", "key,value\na,1\nvalue,key\n2,b\n", "line 3: another table begins"),
         ("x.csv", 'key,value\nb,"x" y\na,1\n', "x.csv:2: ',' expected"),
         ("x.csv", 'key,value\na,1\nb,"x\nc,3\n', "line 3: unexpected end of data; the rest was not read"),
+        ("x.csv", "key,value\na,1\na,2\n", "x.csv:3: an earlier entry has the same key"),
+        ("x.csv", "key,value\n# hosts, by site\na,1\n", "x.csv:2: the line looks like a comment"),
+        ("x.csv", "key,value\n,orphan\na,1\n", "x.csv:2: the key is empty"),
+        ("x.json", '{"": 2, "a": 1}', "x.json: the key is empty"),
+        ("x.jsonl", LINE + '{"key": "", "value": "2"}', "x.jsonl:2: the key is empty"),
+        (
+            "x.json",
+            '{"kvs": [{"key": "YQ==", "mod_revision": 2, "value": "MQ=="}], "more": true, "count": 5}',
+            "etcd has more keys than it contains",
+        ),
+        (".env", 'b="x\nc="y"\na=1\n', "lines 1 to 2: a quote is not closed"),
         (".env", "[db]\na=1\n", "line 1: expected NAME=VALUE"),
         (".env", "a=1\nb+=2\n", "line 2: expected NAME=VALUE"),
         (".env", "a=1\n;b=2\n", "line 2: expected NAME=VALUE"),
-        (".env", "a=1\ncontinued\n", "continued: the line names a variable"),
+        (".env", "a=1\ncontinued\n", "line 2: continued names a variable"),
         (".env", 'a=1\n\nb="x\n', "line 3: a quote is not closed"),
-        (".env", 'a=1\nb="http://${a}/"\n', "line 2: ${...} is not expanded"),
+        (".env", 'a=1\nb="http://${a}/"\n', "line 2: variables and commands are not expanded"),
         ("x.jsonl", LINE + '{"policy": "deny"}', "x.jsonl:2: the line has no key"),
         ("x.jsonl", LINE + '{"backup": "daily"}', "x.jsonl:2: the line has no key"),
         (
@@ -205,9 +274,9 @@ def test_huge_mistake_takes_little_memory(name: str) -> None:
         _, peak = tracemalloc.get_traced_memory()
     finally:
         tracemalloc.stop()
-    assert peak < 150 << 20, (
-        "reading a document reserves 128 MiB, which it uses only if the file is that large"
-    )
+    # Reading a document reserves 128 MiB, which it uses only if the file is that large. python-dotenv's pattern for
+    # quoted values needs more, but must leave room for the interpreter within 400 MiB.
+    assert peak < (350 if name == "smaller.env" else 150) << 20
     assert len(messages) < 20_000
     assert (code != 0, told in messages) == (True, True)
 
