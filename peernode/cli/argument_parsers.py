@@ -7,8 +7,6 @@ from __future__ import annotations
 
 import os
 import re
-import sys
-from contextlib import suppress
 from typing import Any
 from unicodedata import normalize
 
@@ -54,19 +52,8 @@ def file_name(
     return value
 
 
-def encoded(text: str, encoding: str = sys.getfilesystemencoding()) -> bytes:
-    """Convert a command-line argument to bytes.
-
-    Terminals often send UTF-8 even if the locale has another encoding, so raw bytes that are valid UTF-8 are kept.
-    Other input is assumed to be in the locale's encoding, and is converted to UTF-8.
-    """
-    if text.isascii() or encoding == "utf-8":
-        return text.encode(errors="surrogateescape")
-    with suppress(UnicodeError):
-        raw = text.encode(encoding, "surrogateescape")
-        raw.decode()
-        return raw
-    return text.encode(errors="surrogateescape")
+encoded = os.fsencode
+"""Returns the bytes of a command-line argument as they were typed, in any locale."""
 
 
 def lookalike_keys(key: bytes) -> list[bytes]:
@@ -90,12 +77,17 @@ def shell_quote(key: bytes) -> str:
 
 def text(context: click.Context, parameter: click.Parameter, value: str | None) -> str | None:
     """Decode a text argument so that all nodes read it alike, regardless of the user's locale."""
-    return None if value is None else encoded(value).decode(errors="surrogateescape")
+    return None if value is None else as_unicode(value)
 
 
 def to_nfc(value: str) -> str:
     """Normalize text to Unicode NFC, the form in which tags are compared. macOS input may be NFD."""
-    return value if value.isascii() else normalize("NFC", encoded(value).decode(errors="surrogateescape"))
+    return value if value.isascii() else normalize("NFC", as_unicode(value))
+
+
+def as_unicode(value: str) -> str:
+    """Decode as UTF-8 the bytes of an argument that the locale could not decode."""
+    return value.encode(errors="surrogateescape").decode(errors="surrogateescape")
 
 
 def tags(context: click.Context, parameter: click.Parameter, values: tuple[str, ...]) -> dict[str, str]:

@@ -6,12 +6,12 @@ such as `ssh` or `apt-get`, would swallow the rest of the script, and the shell 
 
 from __future__ import annotations
 
-import codecs
 import os
 import re
 import select
 import stat
 import sys
+from codecs import BOM_UTF8
 from contextlib import suppress
 from pathlib import Path
 
@@ -19,6 +19,7 @@ import click
 
 from ..client.errors import PeernodeError
 from ..client.limits import VALUE_BYTES_MAX
+from ..text.pasted_input import NotUtf8Error, as_utf8
 
 SHELLS = {"sh", "ash", "dash", "bash", "ksh", "zsh"}
 SHELL_FLAGS = re.compile(r"-[aefuvxl]+|-s")
@@ -28,7 +29,7 @@ SHELL_FLAGS = re.compile(r"-[aefuvxl]+|-s")
 def read_data(path: str) -> bytes:
     """Return the content of a file, or of standard input for `-`. A script is passed through `plain_script`.
 
-    Raises `PeernodeError` if the file is unreadable, empty or too large.
+    Raises `PeernodeError` if the file is unreadable, empty or too large, and `NotUtf8Error` for a script in UTF-16.
     """
     name = "standard input" if path == "-" else path
     try:
@@ -42,19 +43,17 @@ def read_data(path: str) -> bytes:
         text = f"{name} has more than {VALUE_BYTES_MAX} bytes, the limit of a request, so nothing was sent"
         hint = "distribute it with `peernode files`, and send a request that names it"
         raise PeernodeError(text, code="too_large", hint=hint)
-    script = plain_script(data)
-    return script if script.startswith(b"#!") or path.endswith(".sh") else data
+    is_script = path.endswith(".sh") or data.removeprefix(BOM_UTF8).startswith(b"#!")
+    return plain_script(data) if is_script else data
 
 
 def plain_script(data: bytes) -> bytes:
-    """Undo what a Windows editor does to a script: UTF-16, a byte order mark, and CRLF at the end of its first line.
+    """Undo what a Windows editor does to a script: a byte order mark, and CRLF at the end of its first line.
 
     If the first line ends with a bare line feed, later carriage returns are the script's own data, and stay.
+    Raises `NotUtf8Error`.
     """
-    if data.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)):
-        with suppress(UnicodeError):
-            data = data.decode("utf-16").encode()
-    data = data.removeprefix(codecs.BOM_UTF8)
+    data = as_utf8(data)
     return data.replace(b"\r\n", b"\n") if data.partition(b"\n")[0].endswith(b"\r") else data
 
 
@@ -75,12 +74,12 @@ def invocation(command: list[str], data: bytes) -> tuple[list[str], bytes]:
     """Return the command line and the standard input with which to handle a request.
 
     If `command` is a shell that would read its script from standard input, it is changed to read the whole script
-    before it runs any of it.
+    before it runs any of it. A script in UTF-16 is replaced by one that fails with the reason.
     """
     if Path(command[0]).name in SHELLS and all(map(SHELL_FLAGS.fullmatch, command[1:])):
-        return [
-            *(word for word in command if word != "-s"),
-            "-c",
-            'eval "$(cat || echo "exit $?")"',
-        ], plain_script(data)
+        try:
+            script = plain_script(data)
+        except NotUtf8Error as error:
+            script = f"echo 'the script is {error}' >&2; exit 126".encode()
+        return [*(word for word in command if word != "-s"), "-c", 'eval "$(cat || echo "exit $?")"'], script
     return command, data

@@ -87,7 +87,7 @@ class Selection:
         if self.keyspace is not None and self.keyspace not in names:
             listed = [printable(name.encode()) for name in sorted(names)[:NAMES_LISTED_MAX]]
             return NotFound(
-                f"the backup has no keyspace {printable(encoded(self.keyspace))}",
+                f"the backup has no keyspace {printable(self.keyspace.encode(errors='surrogateescape'))}",
                 hint=f"it has: {', '.join(listed) or 'none'}{', ...' * (len(names) > len(listed))}",
             )
         if self.keyspace in databases:
@@ -104,7 +104,7 @@ def relative_path(node: Client, keyspace: str | None, typed: bytes) -> bytes:
     path = posixpath.normpath(typed)
     if path.startswith(b"/"):
         roots = {
-            encoded(report["place"])
+            report["place"].encode(errors="surrogateescape")
             for report in survey_reports(node, "files")[0]
             if report["keyspace"] == keyspace
         }

@@ -19,6 +19,7 @@ import click
 
 from ..client.errors import PeernodeError
 from ..system.service_manager import Stage, report_stage
+from ..text.pasted_input import NotUtf8Error
 from ..text.url_passwords import without_passwords
 from ..version import VERSION
 from .aliases import suggest_option
@@ -175,6 +176,10 @@ def run(arguments: list[str]) -> int:
         print_error(output, error.code, error.message, error.hint, details)
         report_stage(Stage.FAILED, error.message, error.hint)
         return exit_code_for_unit(arguments, error.exit_code)
+    except NotUtf8Error as error:
+        print_error(output, "invalid", message := f"the file is {error}", "")
+        report_stage(Stage.FAILED, message)
+        return exit_code_for_unit(arguments, click.UsageError.exit_code)
     except click.exceptions.NoArgsIsHelpError as no_command:
         if output.is_json:
             print_error(output, "invalid", "Missing command.", hint_for(no_command))

@@ -26,7 +26,7 @@ from ..run_options import RunOptions
 from ..runtime.time_and_random import Environment, RealEnvironment
 from ..service_keys import is_dns_label
 from ..text.file_names import shown_name
-from ..text.pasted_input import as_utf8
+from ..text.pasted_input import NotUtf8Error, as_utf8
 from .console import print_notice, warn_if_public
 from .fatal_errors import StartError, caused_by_option
 from .listen_errors import listen_error
@@ -278,6 +278,8 @@ def read_password(path: Path, option: str = "--redis-password-file") -> bytes:
             password, *_ = as_utf8(file.read(PASSWORD_FILE_BYTES_MAX)).splitlines() or [b""]
     except OSError as error:
         raise StartError(f"{option} {shown_name(path)}: {error.strerror}", code=2) from None
+    except NotUtf8Error as error:
+        raise StartError(f"{option} {path} is {error}", code=2) from None
     if not 0 < len(password) <= PASSWORD_BYTES_MAX:
         raise StartError(
             f"{path} has no password in its first line, or the password is longer than {PASSWORD_BYTES_MAX} bytes",

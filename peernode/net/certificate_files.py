@@ -22,7 +22,7 @@ from cryptography.hazmat.primitives.serialization import Encoding
 
 from ..limits import TLS_FILE_BYTES_MAX
 from ..text.file_names import shown_name
-from ..text.pasted_input import as_utf8
+from ..text.pasted_input import NotUtf8Error, as_utf8
 
 PEM_BLOCK = re.compile(rb"-----BEGIN ([A-Z0-9 ]+)-----([^-]*)-----END \1-----")
 PEM_SPACING = re.compile(rb"\s|\\[rn]|\xc2\xa0")
@@ -96,6 +96,8 @@ def read_file(option: str, path: Path) -> bytes:
             status = os.fstat(file.fileno())
             if stat.S_ISREG(status.st_mode) and status.st_size <= TLS_FILE_BYTES_MAX:
                 return as_utf8(file.read(TLS_FILE_BYTES_MAX))
+    except NotUtf8Error as error:
+        raise CertificateFileError(f"{option} {path} is {error}", "") from None
     except OSError as error:
         shown = shown_name(path)
         raise CertificateFileError(

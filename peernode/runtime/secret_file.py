@@ -10,7 +10,7 @@ from peernode.protocol.identity.cluster_secret import PREFIX, ClusterSecret
 
 from ..limits import SECRET_FILE_BYTES_MAX
 from ..text.file_names import find_mistake, shown_name
-from ..text.pasted_input import as_utf8, normalize_pasted
+from ..text.pasted_input import NotUtf8Error, as_utf8, normalize_pasted
 
 COPY_HINT = "use an unchanged copy of the file that `peernode secret create` wrote"
 MISTAKES = {
@@ -35,7 +35,9 @@ def read_secret(path: Path) -> ClusterSecret:
     """Read a cluster secret, ignoring comment lines, quotes and white space. Raises `SecretFileError`."""
     try:
         with path.open("rb") as file:
-            content = file.read(SECRET_FILE_BYTES_MAX)
+            text = as_utf8(file.read(SECRET_FILE_BYTES_MAX)).decode(errors="replace")
+    except NotUtf8Error as error:
+        raise SecretFileError(f"the file {path} is {error}") from None
     except OSError as error:
         if parse_secret(str(path)) is not None:
             raise SecretFileError(
@@ -47,7 +49,6 @@ def read_secret(path: Path) -> ClusterSecret:
         raise SecretFileError(
             f"cannot read the secret file {shown_name(path)}: {error.strerror}", hint
         ) from None
-    text = as_utf8(content).decode(errors="replace")
     if (secret := parse_secret(text)) is not None:
         return secret
     text = _normalize(text)

@@ -1,8 +1,9 @@
-"""Cleans up names and addresses that were pasted from an email, a chat or a web page."""
+"""Cleans up names and addresses that were pasted from an email, a chat or a web page, and text saved by editors."""
 
 from __future__ import annotations
 
 import json
+from codecs import BOM_UTF8
 from unicodedata import normalize
 
 SURROUNDING_CHARS = " \t\r\n\"'`<>,;\u2018\u2019\u201c\u201d\u201e\u00ab\u00bb"
@@ -13,17 +14,36 @@ REPLACEMENTS = {
 }
 
 
+class NotUtf8Error(ValueError):
+    """Text has another encoding than UTF-8. The message says how to convert it from the probable `encoding`."""
+
+    def __init__(self, encoding: str = "CP1252") -> None:
+        super().__init__(f"not valid UTF-8; save it as UTF-8, for example with: iconv -f {encoding} -t UTF-8")
+
+
 def normalize_pasted(text: str) -> str:
     """Return `text` in NFKC, with ASCII hyphens and without invisible characters or surrounding quotes."""
     return normalize("NFKC", text.translate(REPLACEMENTS)).strip(SURROUNDING_CHARS)
 
 
 def as_utf8(content: bytes) -> bytes:
-    """Convert a text file's content from any UTF encoding to UTF-8 without a byte order mark.
+    """Return the content of a text file without a byte order mark. Raises `NotUtf8Error` for UTF-16 and UTF-32.
 
-    Content that cannot be decoded is returned unchanged.
+    Other bytes are not checked, because a password or a comment may contain any.
     """
+    encoding = json.detect_encoding(content)
+    is_binary = "\0" <= content[:4].decode(encoding, "replace") < "\t"
+    if not (encoding.startswith("utf-8") or is_binary):
+        raise NotUtf8Error(encoding.upper().replace("-LE", "LE").replace("-BE", "BE"))
+    return content.removeprefix(BOM_UTF8)
+
+
+def decode_utf8(content: bytes) -> str:
+    """Decode the content of a text file, which may have a byte order mark. Raises `NotUtf8Error`."""
+    content = as_utf8(content)
+    if b"\0" in content:
+        raise NotUtf8Error("UTF-16")
     try:
-        return content.decode(json.detect_encoding(content)).encode()
-    except UnicodeError:
-        return content
+        return content.decode()
+    except UnicodeDecodeError:
+        raise NotUtf8Error from None

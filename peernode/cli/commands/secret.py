@@ -60,8 +60,9 @@ def create(context: Context, file: Path, new_key: Path | None, key_file: Path | 
         )
     if new_key is not None and new_key.resolve() == file.resolve():
         raise click.UsageError("the secret and the cluster key need separate files")
+    pem = read_key_file(key_file) if key_file else b""
     try:
-        key = NodeKey.from_pem(read_key_file(key_file)) if key_file else NodeKey.from_seed(os.urandom(32))
+        key = NodeKey.from_pem(pem) if key_file else NodeKey.from_seed(os.urandom(32))
     except (ValueError, TypeError, UnsupportedAlgorithm):
         hint = "use the file that --new-key wrote, or cluster.key from the data directory of the first node"
         raise PeernodeError(f"{key_file} is not a cluster key", code="invalid", hint=hint) from None

@@ -1,37 +1,28 @@
-"""Reads the file of `run --config`: TOML whose keys are option names. Error messages include the line number.
+"""Reads the file of `run --config`: TOML whose keys are option names. Error messages name the setting.
 
 Settings become the defaults of the options, so the command line and environment variables take precedence.
 """
 
 from __future__ import annotations
 
-import re
-from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
 import click
 from click.core import ParameterSource
 
+from ...text.pasted_input import NotUtf8Error, decode_utf8
 from ..aliases import suggest_option
-from .text_decoding import TextInput
 
-CHARS_MAX = 64 << 10
-SETTINGS_LINES_MAX = 500
-"""The maximum number of lines in a configuration file, not counting comments and blank lines.
-
-tomllib reports no positions, so line numbers are found by parsing every prefix of the file, which takes quadratic
-time.
-"""
+CONFIG_BYTES_MAX = 64 << 10
 LOCATIONS_KEY = "peernode.places"
 SETTING_ALIASES = {"seeds": "seed", "tags": "tag", "http-hosts": "http-host", "redis-dbs": "redis-db"}
 COMMAND_LINE_ONLY = ("--config", "--output", "--json", "--help")
-ERROR_POSITION = re.compile(r" \(at (?:line (\d+), column \d+|end of document)\)$")
 
 
 class ConfigFileError(click.UsageError):
-    def __init__(self, location: str, reason: str, context: click.Context) -> None:
-        super().__init__(f"{location}: {reason}", context)
+    def __init__(self, path: Path, reason: str, context: click.Context) -> None:
+        super().__init__(f"{path}: {reason}", context)
 
 
 def load(context: click.Context, _: click.Parameter, path: Path | None) -> None:
@@ -46,28 +37,25 @@ def load(context: click.Context, _: click.Parameter, path: Path | None) -> None:
     }
     defaults: dict[str, object] = {}
     locations = context.meta[LOCATIONS_KEY] = {}
-    for name, value, line in parse_settings(read(path, context), path, context):
-        location, dashed = f"{path}, line {line}", name.replace("_", "-")
+    for name, value in read_settings(path, context).items():
+        dashed = name.replace("_", "-")
         option = options.get(f"--{SETTING_ALIASES.get(dashed, dashed)}")
         if not isinstance(option, click.Option):
-            raise ConfigFileError(
-                location,
-                f"there is no setting {name!r}{unknown_setting_hint(dashed, value, options)}",
-                context,
-            )
+            hint = unknown_setting_hint(dashed, value, options)
+            raise ConfigFileError(path, f"there is no setting {name!r}{hint}", context)
         if option.name in locations:
-            raise ConfigFileError(location, f"{name} is already set in {locations[option.name]}", context)
-        locations[option.name] = location
+            raise ConfigFileError(path, f"{name} is already set in {locations[option.name]}", context)
+        locations[option.name] = f"{path}, setting {name}"
         try:
             defaults[str(option.name)] = to_option_value(option, value, path.absolute().parent, context)
         except click.BadParameter as error:
-            raise ConfigFileError(location, f"{name}: {error.message}", context) from None
+            raise ConfigFileError(path, f"{name}: {error.message}", context) from None
     configured = {name: value for name, value in defaults.items() if value is not None}
     context.default_map = {**configured, **(context.default_map or {})}
 
 
 def setting_locations(context: click.Context) -> dict[str, str]:
-    """Map each parameter whose value came from the configuration file to its file name and line."""
+    """Map each parameter whose value came from the configuration file to its file and setting."""
     locations = context.meta.get(LOCATIONS_KEY, {}).items()
     return {
         name: location
@@ -76,56 +64,22 @@ def setting_locations(context: click.Context) -> dict[str, str]:
     }
 
 
-def read(path: Path, context: click.Context) -> str:
-    try:
-        with path.open("rb") as file:
-            text = TextInput(file).text_stream().read(CHARS_MAX + 1)
-    except (OSError, UnicodeError) as error:
-        raise ConfigFileError(
-            str(path), getattr(error, "strerror", None) or "not a text file", context
-        ) from None
-    if len(text) > CHARS_MAX:
-        raise ConfigFileError(
-            str(path),
-            f"the file has more than {CHARS_MAX >> 10} KiB, the limit for a configuration file",
-            context,
-        )
-    return re.sub(r"\r\n?", "\n", text)
-
-
-def parse_settings(text: str, path: Path, context: click.Context) -> Iterator[tuple[str, Any, int]]:
-    """Parse TOML into (name, value, first line number) for each top-level setting."""
+def read_settings(path: Path, context: click.Context) -> dict[str, Any]:
     import tomllib  # only `run --config` needs it
 
-    lines = text.split("\n")
-    numbers = [
-        position
-        for position, line in enumerate(lines, 1)
-        if line.strip() and not line.lstrip().startswith("#")
-    ]
-    if len(numbers) > SETTINGS_LINES_MAX:
-        raise ConfigFileError(
-            f"{path}, line {numbers[SETTINGS_LINES_MAX]}",
-            "too many settings in the configuration file",
-            context,
-        )
     try:
-        settings = tomllib.loads(text)
-    except (tomllib.TOMLDecodeError, RecursionError) as error:
-        position = ERROR_POSITION.search(str(error))
-        line = position[1] if position and position[1] else max(numbers, default=1)
-        reason = f'invalid TOML: {ERROR_POSITION.sub("", str(error))}; expected lines such as name = "text"'
-        raise ConfigFileError(f"{path}, line {line}", reason, context) from None
-    start_lines: dict[str, int] = {}
-    first = None
-    for number in numbers:
-        first = first or number
-        try:
-            so_far = tomllib.loads("\n".join(lines[:number]))
-        except tomllib.TOMLDecodeError:
-            continue  # in the middle of a value
-        start_lines, first = dict.fromkeys(so_far, first) | start_lines, None
-    return ((name, value, start_lines[name]) for name, value in settings.items())
+        with path.open("rb") as file:
+            content = file.read(CONFIG_BYTES_MAX + 1)
+        if len(content) <= CONFIG_BYTES_MAX:
+            return tomllib.loads(decode_utf8(b"\n".join(content.splitlines())))
+        reason = f"the file has more than {CONFIG_BYTES_MAX >> 10} KiB, the limit for a configuration file"
+    except OSError as error:
+        reason = str(error.strerror)
+    except NotUtf8Error as error:
+        reason = str(error)
+    except (ValueError, RecursionError) as error:
+        reason = f'invalid TOML: {error}; expected lines such as name = "text"'
+    raise ConfigFileError(path, reason, context)
 
 
 def unknown_setting_hint(name: str, value: object, options: dict[str, click.Parameter]) -> str:

@@ -16,6 +16,7 @@ from pathlib import Path
 from typing import BinaryIO, NamedTuple
 
 from ...client import NewItem, PeernodeError
+from ...text.pasted_input import NotUtf8Error
 from .csv_table import ROWS_ABOVE_MAX, TableRow, parse_header, read_table
 from .directory import Skipped, read_directory, walk_paths
 from .dotenv import ENV_BYTES_MAX, read_env
@@ -48,7 +49,7 @@ EXPORT_HINTS = {
     "consul": "create the file with: consul kv export",
     "etcd": 'create the file with: etcdctl get --prefix "" -w json',
 }
-TRUNCATED, TOO_DEEP = "the file is truncated or damaged", "the JSON is nested too deeply"
+TOO_DEEP = "the JSON is nested too deeply"
 ARCHIVE_HINTS = {
     "PK": "if the file is a spreadsheet, save it as CSV; if it is an archive, unpack it first",
     "\x1f": "the file is compressed; run: gunzip -c FILE | peernode kv import -",
@@ -116,7 +117,10 @@ def open_file(name: str, file: BinaryIO, explicit_kind: str | None) -> ImportSou
 
     Raises PeernodeError if the format cannot be detected or the file cannot be parsed.
     """
-    opened = TextInput(file)
+    try:
+        opened = TextInput(file)
+    except NotUtf8Error as error:
+        raise PeernodeError(f"{name}: {error}", code="invalid") from None
     kind = explicit_kind or detect_format(name, opened.head)
     if not kind:
         text = f"cannot detect the format of {name} from its name or its first line"
@@ -279,11 +283,5 @@ def until_error(name: str, records: Iterator[ImportRecord]) -> Iterator[ImportRe
                 record = record._replace(content=empty)
             yield record
     except (ValueError, RecursionError) as error:
-        reason = (
-            TRUNCATED
-            if isinstance(error, UnicodeError)
-            else TOO_DEEP
-            if isinstance(error, RecursionError)
-            else str(error)
-        )
+        reason = TOO_DEEP if isinstance(error, RecursionError) else str(error)
         yield ImportRecord(b"", 0, Skipped(os.fsencode(name), reason, is_failure=True))

@@ -270,7 +270,7 @@ def with_string_value(fields: object, line: bytes) -> object:
     """
     if not isinstance(fields, dict) or isinstance(fields.get("value"), str | None):
         return fields
-    verbatim: Any = parse_document(line)
+    verbatim: Any = parse_document(line.decode("utf-8-sig", "surrogatepass"))
     return fields | {"value": to_json_text(verbatim["value"])}
 
 

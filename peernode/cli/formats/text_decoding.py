@@ -1,4 +1,4 @@
-"""Decodes text files in UTF-8, UTF-16 or UTF-32, with or without a byte order mark, and with any line endings."""
+"""Reads text files in UTF-8, with or without a byte order mark and with any line endings, and parses JSON."""
 
 from __future__ import annotations
 
@@ -7,15 +7,17 @@ import json
 from functools import lru_cache
 from typing import TYPE_CHECKING, Any, BinaryIO
 
+from ...text.pasted_input import NotUtf8Error, as_utf8, decode_utf8
+
 if TYPE_CHECKING:
-    from _typeshed import WriteableBuffer
+    from _typeshed import SupportsReadline, WriteableBuffer
 
 HEAD_BYTES = 64 << 10
 DOCUMENT_BYTES_MAX = 64 << 20
 """The size limit of a file that is parsed as a whole. Parsing takes about five times its size in memory."""
 DOCUMENT_VALUES_MAX = 2_000_000
 """The limit on the commas and brackets in a JSON document. Each can begin a value, which takes up to 200 bytes."""
-NOT_UTF8 = "not valid UTF-8; convert the file, for example with: iconv -f CP1252 -t UTF-8"
+NOT_UTF8 = str(NotUtf8Error())
 
 
 class DocumentTooLarge(ValueError):
@@ -39,25 +41,18 @@ class PrefixedStream(io.RawIOBase):
         return len(chunk)
 
 
-class Utf8Transcoder(io.RawIOBase):
-    """Presents a text stream as a stream of UTF-8 bytes."""
+class CarriageReturnLines:
+    """Reads a file whose lines end with a carriage return as if they ended with a line feed."""
 
-    def __init__(self, text: io.TextIOWrapper) -> None:
-        self._text, self._buffered = text, b""
+    def __init__(self, file: BinaryIO) -> None:
+        self._text = io.TextIOWrapper(file, "latin-1")  # one character for each byte
 
-    def readable(self) -> bool:
-        return True
-
-    def readinto(self, buffer: WriteableBuffer) -> int:
-        view = memoryview(buffer).cast("B")
-        self._buffered = self._buffered or self._text.read(HEAD_BYTES).encode(errors="surrogateescape")
-        chunk, self._buffered = self._buffered[: len(view)], self._buffered[len(view) :]
-        view[: len(chunk)] = chunk
-        return len(chunk)
+    def readline(self, size: int = -1, /) -> bytes:
+        return self._text.readline(size).encode("latin-1")
 
 
 class TextInput:
-    """An input file with its detected encoding.
+    """An input file. The constructor raises `NotUtf8Error` if it is in UTF-16 or UTF-32.
 
     `head` holds the first lines as text, for format detection. The file can still be read from its start, as a
     stream or all at once.
@@ -68,21 +63,17 @@ class TextInput:
         head = b""
         while len(head) < HEAD_BYTES and not has_content_line(head) and (more := file.read1(HEAD_BYTES)):
             head += more
-        self.encoding = json.detect_encoding(head)
-        self.head = head.decode(self.encoding, "replace")
+        head = as_utf8(head)
+        self.head = head.decode(errors="replace")
         self._file = io.BufferedReader(PrefixedStream(head, file))
 
     def text_stream(self) -> io.TextIOWrapper:
         """Return the file as a text stream with its original line endings. Invalid UTF-8 becomes surrogates."""
-        return io.TextIOWrapper(self._file, self.encoding, error_handler_for(self.encoding), newline="")
+        return io.TextIOWrapper(self._file, "utf-8", "surrogateescape", newline="")
 
-    def utf8_stream(self) -> BinaryIO:
-        """Return the file as a stream of UTF-8 bytes whose lines end with a line feed."""
-        if self.encoding == "utf-8" and ("\r" not in self.head or "\n" in self.head):
-            return self._file
-        return io.BufferedReader(
-            Utf8Transcoder(io.TextIOWrapper(self._file, self.encoding, error_handler_for(self.encoding)))
-        )
+    def utf8_stream(self) -> SupportsReadline[bytes]:
+        """Return the file as a stream of bytes whose lines end with a line feed."""
+        return CarriageReturnLines(self._file) if "\r" in self.head and "\n" not in self.head else self._file
 
     def read_document(self) -> object:
         """Parse the whole file with `parse_document`. Raises ValueError if it is too large or invalid."""
@@ -100,31 +91,22 @@ class TextInput:
             raise DocumentTooLarge(
                 f"the input has more than {bytes_max >> 20} MiB, the limit for this format"
             )
-        try:
-            return content.decode(self.encoding)
-        except UnicodeDecodeError:
-            raise ValueError(NOT_UTF8) from None
-
-
-def error_handler_for(encoding: str) -> str:
-    return "surrogateescape" if encoding.startswith("utf-8") else "strict"
+        return decode_utf8(content)
 
 
 def has_content_line(head: bytes) -> bool:
     """Return whether `head` contains a complete line that is neither blank nor a comment."""
     whole_lines = head.replace(b"\r", b"\n").split(b"\n")[:-1]
-    return any(line.strip(b"\0 \t\xef\xbb\xbf\xff\xfe")[:1] not in (b"", b"#") for line in whole_lines)
+    return any(line.strip(b" \t\xef\xbb\xbf")[:1] not in (b"", b"#") for line in whole_lines)
 
 
-def parse_json(text: str | bytes, **options: Any) -> object:
-    """Parse JSON from text, or from bytes in any UTF. Raises ValueError with a message for the user."""
+def parse_json(text: str, **options: Any) -> object:
+    """Parse JSON. Raises ValueError with a message for the user."""
     try:
         return json.loads(text, **options)
     except json.JSONDecodeError as error:
         location = f"line {error.lineno}, " if "\n" in error.doc.strip() else ""
         raise ValueError(f"invalid JSON: {error.msg} at {location}character {error.colno}") from None
-    except UnicodeDecodeError:
-        raise ValueError(NOT_UTF8) from None
     except RecursionError:
         raise ValueError("the JSON is nested too deeply") from None
 
@@ -139,7 +121,7 @@ shared_number = lru_cache(maxsize=4096)(VerbatimNumber)
 """Creates a `VerbatimNumber`. Equal ones are shared, or a list of digits would take 50 times its size in memory."""
 
 
-def parse_document(text: str | bytes) -> object:
+def parse_document(text: str) -> object:
     """Parse JSON, keeping each number as its source text. Raises ValueError."""
     return parse_json(
         text,

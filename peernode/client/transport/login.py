@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import os
 import re
-from codecs import BOM_UTF8, BOM_UTF16_BE, BOM_UTF16_LE
+from codecs import BOM_UTF8
 from pathlib import Path
 from typing import Literal
 
@@ -88,12 +88,12 @@ def read_password(
         text = f"cannot read the file that {source} names: {error.strerror}"
         raise PeernodeError(text, code="invalid", hint=hint) from None
     is_too_long = len(content) > PASSWORD_FILE_BYTES_MAX
-    if content.startswith((BOM_UTF16_LE, BOM_UTF16_BE)):
-        content = content.decode("utf-16", errors="replace").encode()
     lines = content.removeprefix(BOM_UTF8).strip().splitlines()
     if len(lines) != 1 or b"\0" in content or is_too_long:
         problem = "is not one short line of UTF-8 text" if lines else "is empty"
         if len(lines) > 1 and lines[0].startswith(b"#"):
             problem += ": it begins with a comment"
+        elif b"\0" in content:
+            hint = "save it as UTF-8, for example with: iconv -f UTF-16 -t UTF-8"
         raise PeernodeError(f"the file that {source} names {problem}", code="invalid", hint=hint)
     return lines[0]

@@ -11,6 +11,7 @@ from pathlib import Path
 
 import pytest
 
+from peernode import PeernodeError
 from peernode.client import Client, NotAllowed
 
 from ...waiting import DEADLINE_S, wait_until
@@ -87,12 +88,17 @@ def test_files_exits_with_not_allowed(web: HttpClient, owner: Client, tmp_path: 
         assert process.wait(DEADLINE_S) == 7
 
 
-def test_utf16_password_file(
+def test_encoding_of_password_file(
     web: HttpClient, owner: Client, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Clients read a file that PowerShell has saved, as `user password --from-file` does."""
-    (tmp_path / "password").write_text(add_user(owner, "windows") + "\r\n", "utf-16")
+    """Clients read a file with a byte order mark, and say how to save one that is in UTF-16."""
+    password = add_user(owner, "windows") + "\r\n"
     monkeypatch.setenv("PEERNODE_PASSWORD_FILE", str(tmp_path / "password"))
+    (tmp_path / "password").write_text(password, "utf-16")
+    with pytest.raises(PeernodeError) as refused, web.daemon.connect() as client:
+        client.call("auth.whoami")
+    assert "save it as UTF-8" in refused.value.hint
+    (tmp_path / "password").write_text(password, "utf-8-sig")
     with web.daemon.connect() as client:
         assert client.call("auth.whoami")["user"] == "windows"
 

@@ -36,7 +36,6 @@ floor = 2
 ENCODINGS = {
     "plain": SAMPLE_CONFIG.encode(),
     "by Notepad": codecs.BOM_UTF8 + SAMPLE_CONFIG.replace("\n", "\r\n").rstrip().encode(),
-    "by PowerShell": SAMPLE_CONFIG.replace("\n", "\r\n").encode("utf-16"),
     "with other line ends": SAMPLE_CONFIG.replace("\n", "\r").encode(),
 }
 
@@ -47,7 +46,7 @@ def parsed(file: Path, *words: str) -> dict:
 
 @pytest.mark.parametrize("saved", ENCODINGS)
 def test_config_file_is_equivalent_to_options(saved: str, tmp_path: Path) -> None:
-    """A config file in any common encoding is equivalent to the same options. Paths are relative to the file."""
+    """A config file as editors save it is equivalent to the same options. Paths are relative to the file."""
     (file := tmp_path / "node.toml").write_bytes(ENCODINGS[saved])
     words = "--name till --seed 10.0.0.1:7755,10.0.0.2 --http --redis 6380 --no-voter --tag place=café --tag floor=2"
     assert (
@@ -68,33 +67,53 @@ def test_options_and_environment_override_the_file(tmp_path: Path, monkeypatch: 
 @pytest.mark.parametrize(
     ("lines", "told"),
     [
-        ("listen = 10.0.0.1:7755", "line 5: invalid TOML"),
-        ("listen = “10.0.0.1”", "line 5: invalid TOML"),
-        ('redis-locks = ["a",\n', "line 5: invalid TOML"),
-        ('lisen = "a"', "line 5: there is no setting 'lisen'; did you mean listen?"),
-        ('\n[server]\nlisten = "a"', "line 6: there is no setting 'server'"),
-        ('log_level = "loud"', "line 5: log_level: 'loud' is not one of"),
-        ('no_voter = "no"', "line 5: no_voter: expected true or false"),
-        ('listen = ["a", "b"]', "line 5: listen: expected one quoted string"),
-        ('tag = [\n"zone",\n]', "line 5: tag: 'zone': expected KEY=VALUE"),
-        ('seeds = "b"', "line 5: seeds is already set"),
-        ('config = "other.toml"', "line 5: there is no setting 'config'"),
+        ("listen = 10.0.0.1:7755", "(at line 5, column"),
+        ("listen = “10.0.0.1”", "(at line 5, column"),
+        ('redis-locks = ["a",\n', "invalid TOML"),
+        ('lisen = "a"', "there is no setting 'lisen'; did you mean listen?"),
+        ('\n[server]\nlisten = "a"', "there is no setting 'server'"),
+        ('log_level = "loud"', "log_level: 'loud' is not one of"),
+        ('no_voter = "no"', "no_voter: expected true or false"),
+        ('listen = ["a", "b"]', "listen: expected one quoted string"),
+        ('tag = [\n"zone",\n]', "tag: 'zone': expected KEY=VALUE"),
+        ('seeds = "b"', "seeds is already set"),
+        ('config = "other.toml"', "there is no setting 'config'"),
     ],
 )
-def test_each_error_names_its_line(lines: str, told: str, tmp_path: Path) -> None:
-    """A config error names the correct line, even after a multi-line value."""
+def test_each_error_names_its_setting(lines: str, told: str, tmp_path: Path) -> None:
+    """A config error names the file, and the setting or the line that is not TOML."""
     (file := tmp_path / "node.toml").write_text(f'# listen = "x"\nseed = [\n"a",\n]\n{lines}\n')
-    with pytest.raises(click.UsageError, match=re.escape(f"{file}, {told}")):
+    with pytest.raises(click.UsageError, match=f"{re.escape(str(file))}: .*{re.escape(told)}"):
+        parsed(file)
+
+
+@pytest.mark.fast
+@pytest.mark.parametrize(
+    ("content", "told"),
+    [
+        (SAMPLE_CONFIG.encode("utf-16"), "save it as UTF-8, .* iconv -f UTF-16 "),
+        (SAMPLE_CONFIG.encode("cp1252"), "save it as UTF-8, .* iconv -f CP1252 "),
+        (b"#" * 70_000, "more than 64 KiB"),
+        (b"a = " + b"[" * 10_000, "invalid TOML"),
+    ],
+    ids=["utf-16", "cp1252", "large", "nested"],
+)
+def test_unreadable_file_is_refused(content: bytes, told: str, tmp_path: Path) -> None:
+    """A file in another encoding, or one that exceeds a limit, is refused with the cause."""
+    (file := tmp_path / "node.toml").write_bytes(content)
+    with pytest.raises(click.UsageError, match=told):
         parsed(file)
 
 
 @pytest.mark.parametrize("line", ['listen = "a:99999"', 'name = "a b"', 'http_token_file = "nosuch"'])
-def test_daemon_side_errors_name_the_config_line(line: str, daemons: Daemons) -> None:
-    """An invalid setting that only the daemon can detect is also reported with its config line."""
+def test_daemon_side_errors_name_the_setting(line: str, daemons: Daemons) -> None:
+    """An invalid setting that only the daemon can detect is also reported with its file and name."""
     listen = "" if line.startswith("listen") else 'listen = "127.0.0.1:0"'
     (file := daemons.home / "node.toml").write_text(f'http = "127.0.0.1:0"\n{line}\n{listen}')
     done = daemons.command("run", "--config", str(file))
-    assert (done.returncode, f"error: {file}, line 2: " in done.stderr) == (2, True), done.stderr
+    assert (done.returncode, f"error: {file}, setting {line.split()[0]}: " in done.stderr) == (2, True), (
+        done.stderr
+    )
 
 
 def test_the_unit_runs_this_node(daemons: Daemons) -> None:

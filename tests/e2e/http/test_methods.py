@@ -42,11 +42,12 @@ def test_reads_that_fill_the_response_cache_return_json(web: HttpClient) -> None
             assert node.get("cached").value == b"%d" % count
 
 
-@pytest.mark.parametrize("encoding", ["utf-8-sig", "utf-16"])
-def test_bodies_are_read_as_editors_save_them(web: HttpClient, encoding: str) -> None:
-    """A body may have a byte order mark and CRLF, and needs no Content-Type."""
-    body = f'{{"key": "{encoding}",\r\n "by": 2}}\r\n'.encode(encoding)
-    assert web.ask("POST", "/v1/rpc/kv.incr", body).json["value"] == 2
+def test_bodies_are_read_as_editors_save_them(web: HttpClient) -> None:
+    """A body may have a byte order mark and CRLF, and needs no Content-Type. One in UTF-16 is refused."""
+    body = '{"key": "edited",\r\n "by": 2}\r\n'
+    refused = web.ask("POST", "/v1/rpc/kv.incr", body.encode("utf-16"))
+    assert (refused.status, "save it as UTF-8" in str(refused.json)) == (400, True)
+    assert web.ask("POST", "/v1/rpc/kv.incr", body.encode("utf-8-sig")).json["value"] == 2
 
 
 @pytest.mark.parametrize(

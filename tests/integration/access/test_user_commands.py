@@ -65,7 +65,13 @@ def test_life_of_a_user(daemon, user):
         assert password.encode() not in path.read_bytes()
 
 
-@pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16"])
+def test_password_file_in_utf16_is_refused(user, tmp_path):
+    """The error says how to save the file."""
+    (tmp_path / "password").write_text("x" * 32, "utf-16")
+    assert "save it as UTF-8" in user(f"password app --from-file {tmp_path / 'password'}", 2).err
+
+
+@pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig"])
 def test_password_from_a_file(daemon, user, tmp_path, encoding):
     """A file works as editors save it. Its password belongs to one user, and stays revoked."""
     password, file = encoding.ljust(32, "x"), tmp_path / "password"

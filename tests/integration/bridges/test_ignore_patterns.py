@@ -169,12 +169,26 @@ def test_an_allow_list_keeps_subdirectories(tmp_path):
     assert ignored_among(tmp_path, b"*\n!*/\n!*.conf\n", *paths) == ["d/key.pem"]
 
 
-@pytest.mark.parametrize("encoding", ["utf-8", "utf-16-le", "utf-16-be", "utf-32-le", "utf-32-be"])
-def test_ignore_file_is_read_in_any_unicode_encoding(tmp_path, encoding):
+@pytest.mark.parametrize("path", [".peernodeignore", "d/.peernodeignore"])
+@pytest.mark.parametrize("encoding", ["utf-16", "utf-16-le", "utf-16-be", "utf-32", "utf-32-be", "cp1252"])
+def test_ignore_file_in_another_encoding_is_fatal(tmp_path, path, encoding):
+    """Neither at the start nor after a change is a path judged by patterns that could not be read."""
+    (tmp_path / "d").mkdir()
+    (tmp_path / path).write_text("clé.pem\n", "utf-8")
+    running = IgnoreRules(tmp_path)
+    assert running.is_ignored("d/clé.pem".encode(), False)
+    (tmp_path / path).write_text("clé.pem\n", encoding)
+    for use in (lambda: running.refresh([]), lambda: IgnoreRules(tmp_path).is_ignored(b"d/a", False)):
+        with pytest.raises(PeernodeError, match=f"{path} is not valid UTF-8; save it as UTF-8") as refused:
+            use()
+        assert (refused.value.code, refused.value.retryable) == ("invalid", False)
+
+
+def test_ignore_file_is_read_as_editors_save_it(tmp_path):
     """The ignore file may have a byte order mark, any line ending, and trailing spaces."""
     for mark in ("", "\ufeff"):
         for newline in ("\n", "\r\n", "\r"):
-            content = (mark + newline.join(("*.pem  ", "", "# b", "clé/", "last"))).encode(encoding)
+            content = (mark + newline.join(("*.pem  ", "", "# b", "clé/", "last"))).encode()
             assert ignored_among(tmp_path, content, "a.pem", "# b", "clé/", "last") == [
                 "a.pem",
                 "clé/",

@@ -74,13 +74,19 @@ def test_an_invalid_part_is_refused(fields, reason):
         items_in(f'{{"key": "k", {fields}}}'.encode())
 
 
-@pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16"])
+@pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig"])
 @pytest.mark.parametrize("end", ["\r\n", "\r", " \n", "\n\n"])
 def test_reencoded_backup_is_valid(encoding: str, end: str) -> None:
-    """A backup stays valid after its line endings or its text encoding have been converted."""
+    """A backup stays valid after an editor has changed its line endings or added a byte order mark."""
     saved = complete_backup().decode().replace("\n", end).encode(encoding)
     assert has_valid_checksum(io.BytesIO(saved))
     assert items_in(saved) == items_in(complete_backup())
+
+
+def test_backup_in_utf16_is_refused() -> None:
+    """The error says how to convert a backup that PowerShell has saved."""
+    with pytest.raises(ValueError, match="iconv -f UTF-16 -t UTF-8"):
+        items_in(complete_backup().decode().encode("utf-16"))
 
 
 def test_truncation_at_any_offset_is_detected() -> None:

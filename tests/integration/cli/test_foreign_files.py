@@ -12,7 +12,7 @@ import pytest
 from peernode.cli.formats import text_decoding
 from peernode.cli.formats.detect import open_source
 from peernode.client import NewItem, PeernodeError
-from peernode.daemon.client_ports import read_password
+from peernode.daemon.client_ports import StartError, read_password
 
 CONSUL = """[
 	{
@@ -151,12 +151,12 @@ SAMPLES = {
 
 
 @pytest.mark.parametrize("name", SAMPLES)
-@pytest.mark.parametrize("encoding", ["utf-8-sig", "utf-16", "utf-16-le", "utf-32"])
+@pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig"])
 @pytest.mark.parametrize("line_end", ["\n", "\r\n", "\r"])
 def test_encoding_and_line_endings_do_not_affect_import(
     tmp_path: Path, name: str, encoding: str, line_end: str
 ) -> None:
-    """A byte order mark, UTF-16, UTF-32 or other line endings do not change the imported keys and values."""
+    """A byte order mark or other line endings do not change the imported keys and values."""
     kind, keys, told = read(tmp_path, name, SAMPLES[name])
     saved = SAMPLES[name].replace("\n", line_end).encode(encoding)
 
@@ -186,12 +186,12 @@ def test_ambiguous_or_invalid_file_is_rejected(tmp_path: Path, name: str, conten
 @pytest.mark.parametrize(
     ("name", "content", "reason"),
     [
-        ("x.csv", b"key,value\na,1\nb,\xe9\n", "not valid UTF-8; convert the file, for example with: iconv"),
+        ("x.csv", b"key,value\na,1\nb,\xe9\n", "not valid UTF-8; save it as UTF-8, for example with: iconv"),
         ("x.csv", b'key,value\na,1\nb,"2\nc,3\n', "unexpected end of data"),
         (
             "x.jsonl",
             b'{"key": "a", "value": "1"}\n{"key": "b", "value": "\xe9"}\n',
-            "not valid UTF-8; convert the file",
+            "not valid UTF-8; save it as UTF-8",
         ),
     ],
 )
@@ -215,11 +215,12 @@ def test_deep_nesting_does_not_crash(tmp_path: Path, begin: str, end: str) -> No
         assert keys or "nested too deeply" in told[0] or "unknown field 'a'" in told[0]
 
 
-def test_truncated_utf16_character_is_reported(tmp_path: Path) -> None:
-    """A UTF-16 file that ends in the middle of a character is reported as truncated."""
-    cut = '{"key": "a", "value": "1"}\n{'.encode("utf-16")[:-1]
-
-    assert read(tmp_path, "x.jsonl", cut)[2] == ["x.jsonl: the file is truncated or damaged"]
+@pytest.mark.parametrize("name", SAMPLES)
+@pytest.mark.parametrize("encoding", ["UTF-16", "UTF-16LE", "UTF-16BE", "UTF-32"])
+def test_other_encoding_is_refused(tmp_path: Path, name: str, encoding: str) -> None:
+    """Nothing is read from a file in UTF-16 or UTF-32, and the error has the command that converts it."""
+    with pytest.raises(PeernodeError, match=f"{name}: not valid UTF-8; .* iconv -f {encoding} -t UTF-8"):
+        read(tmp_path, name, f"\n{SAMPLES[name]}".encode(encoding))
 
 
 @pytest.mark.parametrize(
@@ -308,9 +309,16 @@ def test_json_and_jsonl_import_the_same_value(tmp_path: Path, value: str) -> Non
     assert read(tmp_path, "a.json", f'{{"port": {value}}}')[1:] == ({"port": value}, [])
 
 
-@pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16", "utf-16-be"])
+@pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig"])
 @pytest.mark.parametrize("end", ["", "\n", "\r\n", "\r"])
-def test_password_file_is_read_in_any_encoding(tmp_path: Path, encoding: str, end: str) -> None:
-    """The encoding and the trailing newline of a password file do not change the password."""
+def test_password_file_is_read_as_editors_save_it(tmp_path: Path, encoding: str, end: str) -> None:
+    """A byte order mark and the trailing newline of a password file do not change the password."""
     (tmp_path / "password").write_bytes(f"sésame ouvre{end}".encode(encoding))
     assert read_password(tmp_path / "password") == "sésame ouvre".encode()
+
+
+def test_password_file_in_utf16_is_refused(tmp_path: Path) -> None:
+    """The daemon does not start with a password that no client would send."""
+    (tmp_path / "password").write_text("sesame\r\n", "utf-16")
+    with pytest.raises(StartError, match="password is not valid UTF-8; save it as UTF-8"):
+        read_password(tmp_path / "password")

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import os
+
 import pytest
 
 from peernode.cli import argument_parsers
@@ -115,18 +117,7 @@ def test_version_is_extracted_from_pasted_text(text: str) -> None:
     assert argument_parsers.normalize_id(text) == "1a29fa-jxf-1"
 
 
-@pytest.mark.parametrize(
-    ("raw", "locale", "stored"),
-    [
-        (b"caf\xc3\xa9", "utf-8", b"caf\xc3\xa9"),
-        (b"cafe\xcc\x81", "utf-8", b"cafe\xcc\x81"),
-        (b"\xff\xfe", "utf-8", b"\xff\xfe"),
-        (b"caf\xc3\xa9", "iso8859-1", b"caf\xc3\xa9"),  # a terminal in UTF-8 under a wrong locale
-        (b"caf\xe9", "iso8859-1", b"caf\xc3\xa9"),
-        (b"caf\xc3\xa9", "ascii", b"caf\xc3\xa9"),
-        (b"\xff", "ascii", b"\xff"),
-    ],
-)
-def test_keys_and_values_in_any_locale(raw: bytes, locale: str, stored: bytes) -> None:
-    """Arguments that are valid UTF-8 are stored unchanged. Others are converted from the locale if possible."""
-    assert argument_parsers.encoded(raw.decode(locale, "surrogateescape"), locale) == stored
+@pytest.mark.parametrize("raw", [b"caf\xc3\xa9", b"cafe\xcc\x81", b"caf\xe9", b"\xff\xfe"])
+def test_keys_and_values_keep_their_bytes(raw: bytes) -> None:
+    """An argument is stored as it was typed, whether or not it is valid UTF-8."""
+    assert argument_parsers.encoded(os.fsdecode(raw)) == raw

@@ -94,13 +94,24 @@ def test_a_finished_command_keeps_its_background_processes(pids: Path, tmp_path:
     [
         b"cat >/dev/null\n" + b"# padding\n" * 20_000 + b"echo end",
         codecs.BOM_UTF8 + b"if true; then\r\necho end\r\nfi\r\n",
-        "true\r\necho end\r\n".encode("utf-16"),
     ],
-    ids=["reads its input", "crlf", "utf-16"],
+    ids=["reads its input", "crlf"],
 )
 def test_a_shell_runs_the_whole_script(shell: str, script: bytes) -> None:
     """Neither a command that reads standard input nor a Windows editor keeps the last line from running."""
     assert run(script, shell=shell) == Captured(0, b"end\n", b"", False)
+
+
+def test_a_script_in_utf16_is_not_run(tmp_path: Path) -> None:
+    """The sender refuses such a script, and so does a shell that receives it as data. Other data stays as it is."""
+    script = "true\r\necho end\r\n".encode("utf-16")
+    for name in ("a.sh", "a.txt"):
+        (tmp_path / name).write_bytes(script)
+    with pytest.raises(ValueError, match="save it as UTF-8"):
+        read_data(str(tmp_path / "a.sh"))
+    assert read_data(str(tmp_path / "a.txt")) == script
+    told = b"the script is not valid UTF-8; save it as UTF-8, for example with: iconv -f UTF-16 -t UTF-8\n"
+    assert run(script, shell="sh") == Captured(126, b"", told, False)
 
 
 @pytest.mark.parametrize("command", [["cat"], ["sh", "upgrade.sh"], ["sh", "-c", "cat"]])

@@ -18,12 +18,12 @@ TEXT = SECRET.text()
 SAVED = {
     "plain": f"{TEXT}\n".encode(),
     "Notepad": f"{TEXT}\r\n".encode("utf-8-sig"),
-    "PowerShell": f"{TEXT}\r\n".encode("utf-16"),
     "template": f'# Ansible managed\n  "{TEXT}"\n\n'.encode(),
     "wrapped": fill(TEXT.upper(), 72).encode(),
 }
 WRONG = {
     "is empty": b"\n",
+    "save it as UTF-8": f"{TEXT}\r\n".encode("utf-16"),
     "cut off": TEXT[:-10].encode(),
     "damaged": ClusterSecret(b"x" * 32, SECRET.chain).text().encode(),
     "base64": b64encode(TEXT.encode()),
@@ -44,7 +44,7 @@ def test_the_format_is_stable():
 
 @pytest.mark.parametrize("form", SAVED)
 def test_saved_forms_give_the_same_secret(tmp_path, form):
-    """Encodings, comments, quotes and line breaks do not matter."""
+    """A byte order mark, comments, quotes and line breaks do not matter."""
     (path := tmp_path / "secret").write_bytes(SAVED[form])
     assert read_secret(path) == SECRET
 

@@ -27,7 +27,6 @@ UNSUPPORTED = Issued("server", ROOT, key=ec.generate_private_key(ec.SECP256K1())
 TRADITIONAL, PASSPHRASE = PrivateFormat.TraditionalOpenSSL, BestAvailableEncryption(b"secret")
 SAVED_AS = {
     "bom and crlf": lambda pem: b"\xef\xbb\xbf" + pem.replace(b"\n", b"\r\n"),
-    "utf-16": lambda pem: pem.decode().encode("utf-16"),
     "indented": lambda pem: b"  " + pem.replace(b"\n", b" \n\n  "),
     "one line": lambda pem: pem.replace(b"\n", b""),
     "json string": lambda pem: json.dumps(pem.decode()).encode(),
@@ -38,6 +37,7 @@ SAVED_AS = {
 }
 UNUSABLE = {
     "empty": (b"", KEY, "contains no certificate"),
+    "utf-16": (CHAIN.decode().encode("utf-16"), KEY, "save it as UTF-8"),
     "exchanged": (KEY, CHAIN, "contains no certificate"),
     "der": (SERVER.der, KEY, "openssl x509"),
     "no key": (CHAIN, CHAIN, "contains no private key"),

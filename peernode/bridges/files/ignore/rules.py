@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import codecs
 import os
 import re
 import stat
@@ -14,6 +13,7 @@ from typing import NamedTuple
 
 from pathspec import GitIgnoreSpec
 
+from ....text.pasted_input import NotUtf8Error, decode_utf8
 from ...main_loop import invalid_error
 from ..path_versions import CONFLICT_SUFFIX
 from .databases import Databases
@@ -126,7 +126,10 @@ class IgnoreRules:
 
 
 def read_ignore_file(root: Path, path: bytes) -> bytes:
-    """Return the content of an ignore file, or nothing if there is none. UTF-16 and UTF-32 are converted to UTF-8."""
+    """Return the content of an ignore file, or nothing if there is none.
+
+    Raises PeernodeError, which stops the bridge, unless it is in UTF-8: its patterns would let ignored files through.
+    """
     file = root / os.fsdecode(path)
     try:
         is_file = stat.S_ISREG(file.stat().st_mode)
@@ -139,18 +142,10 @@ def read_ignore_file(root: Path, path: bytes) -> bytes:
     content = b""
     with suppress(FileNotFoundError):
         content = file.read_bytes() if is_file else b""
-    if encoding := wide_encoding(content):
-        content = content.decode(encoding, errors="replace").encode()
-    return content.removeprefix(codecs.BOM_UTF8)
-
-
-def wide_encoding(content: bytes) -> str | None:
-    """Detect UTF-16 and UTF-32 by a byte order mark, or else by the zero bytes of a first character in ASCII."""
-    for encoding in ("utf-32-le", "utf-32-be", "utf-16-le", "utf-16-be"):
-        first = content[:4].decode(encoding, errors="replace")[:1]
-        if first == "\ufeff" or "\0" < first < "\x80":
-            return encoding
-    return None
+    try:
+        return decode_utf8(content).encode()
+    except NotUtf8Error as error:
+        raise invalid_error(f"the ignore file {file} is {error}", "then start this command again") from None
 
 
 def parse_file(path: bytes, content: bytes) -> IgnoreFile:
