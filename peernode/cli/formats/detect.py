@@ -61,6 +61,8 @@ BACKUP_NOTE = (
 UNKNOWN_FORMAT_HINT = (
     f"specify --format {'|'.join(FORMATS)}; to store the file as one value, run: peernode set KEY - < FILE"
 )
+SEEN_CACHE_KIB = 32 << 10
+"""The memory for finding repeated keys. It holds most of a million, and the rest go to a temporary file."""
 KEY_FIRST = re.compile(r'\s*\{\s*"key(?:_b64)?"\s*:')
 
 
@@ -258,6 +260,7 @@ def without_repeats(records: Iterator[ImportRecord]) -> Iterator[ImportRecord]:
 
     try:
         with closing(sqlite3.connect("")) as seen:
+            seen.execute(f"PRAGMA cache_size = -{SEEN_CACHE_KIB}")
             seen.execute("CREATE TABLE seen (key PRIMARY KEY, value) WITHOUT ROWID")
             for record in records:
                 if isinstance(item := record.content, NewItem):
