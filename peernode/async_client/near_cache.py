@@ -12,7 +12,6 @@ from ..client.near_cache import (
     STALE_FALLBACK_S,
     NearCache,
     cache_key,
-    is_invalid_request,
     item_from_response,
     tracked_get,
 )
@@ -61,15 +60,9 @@ async def poll_invalidations(channel: AsyncChannel, near: NearCache, now_s: floa
 
 
 async def fetch(channel: AsyncChannel, near: NearCache, named_key: NamedKey) -> Item | None:
-    """Read a key from the daemon after a cache miss, with change tracking if the daemon supports it."""
+    """Read a key from the daemon after a cache miss, with change tracking."""
     near.misses += 1
-    if near.supports_tracking:
-        response = await channel.call_raw(tracked_get(named_key))
-        if not is_invalid_request(response):
-            return item_from_response(named_key, response)
-    item = await get_uncached(channel, named_key[1], named_key[0])
-    near.supports_tracking = False
-    return item
+    return item_from_response(named_key, await channel.call_raw(tracked_get(named_key)))
 
 
 async def get_uncached(channel: AsyncChannel, key: Bytes, keyspace: str | None) -> Item | None:

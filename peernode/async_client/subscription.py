@@ -52,11 +52,7 @@ class AsyncSubscription(AsyncChannel):
 
     async def subscribe(self) -> None:
         """Send the subscribe request and record its response. Raises `PeernodeError`."""
-        try:
-            response = await self.call(request := self._state.request())
-        except PeernodeError as refusal:
-            response = await self.call(requests.downgrade_subscription(request, refusal))
-        self._state.on_subscribed(response)
+        self._state.on_subscribed(await self.call(self._state.request()))
 
     async def receive(self) -> Notice:
         while True:

@@ -51,15 +51,6 @@ def tracked_get(named_key: NamedKey) -> RpcRequest[Any]:
     return RpcRequest("kv.get", {"key": named_key[1], "keyspace": named_key[0], "track": True})
 
 
-def is_invalid_request(response: Any) -> bool:
-    """Return whether the daemon rejected a tracked read as invalid.
-
-    The caller then retries without tracking. That either reports the real error, or succeeds on a first-release
-    daemon, which lacks tracking.
-    """
-    return isinstance(response, PeernodeError) and response.code == "invalid"
-
-
 def item_from_response(named_key: NamedKey, response: Any) -> Item | None:
     """Convert a `kv.get` response to an `Item`, or to None for `NotFound`. Raises any other error."""
     if isinstance(response, NotFound):
@@ -117,8 +108,6 @@ class NearCache:
 
         It is 0 while the daemon responds.
         """
-        self.supports_tracking = True
-        """Whether the daemon supports tracked reads, which send invalidations. The first release does not."""
         self.hits = self.misses = self.stale_hits = 0
         self._entries: OrderedDict[NamedKey, NearCacheEntry] = OrderedDict()
         self._bytes = 0
@@ -177,7 +166,7 @@ class NearCache:
         """Start a new connection generation. Entries read on earlier connections are no longer valid."""
         self._generation += 1
         self._in_flight.clear()
-        self.backoff_until_s, self.supports_tracking = 0.0, True
+        self.backoff_until_s = 0.0
 
     def on_request(self, msgid: int, params: dict[str, Any]) -> None:
         """Record a request that is about to be sent, so that its response can validate and fill the cache."""

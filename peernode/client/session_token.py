@@ -36,8 +36,6 @@ class CausalSession:
 
     def __init__(self) -> None:
         self._tokens: set[str] = set()
-        self.tokenless_methods: set[str] = set()
-        """Methods that are sent without a session token, because an older daemon rejected the parameter."""
         self.on_timeout: Callable[[TimedOut], None] = lambda error: None
         """Called with the error of each request that has timed out, possibly because it waited for the token."""
 
@@ -83,7 +81,7 @@ class SessionTracker:
     def attach_token(self, msgid: int, method: str, params: dict[str, Any]) -> dict[str, Any]:
         """Return `params` with the session token added, if `method` accepts one and none was given."""
         spec = METHOD_TABLE.get(method)
-        if spec is None or spec.token_param is None or method in self._session.tokenless_methods:
+        if spec is None or spec.token_param is None:
             return params
         token = self._sent_tokens[msgid] = params.get(spec.token_param) or self._session.token
         return {**params, spec.token_param: token}

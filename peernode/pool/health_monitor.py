@@ -75,11 +75,11 @@ class NodeMonitor:
             self._pending_probe = _, started_s = this_process(), boot_time_s()
             try:
                 channel = channel or self._connect(TIMEOUT_S)
-                methods = channel.call(requests.info())["methods"]
+                channel.call(requests.info())
                 self._last_health = health_of(boot_time_s() - started_s, HEALTHY_S, DEGRADED_S)
                 self._pending_probe = self.silent_path = None
                 self.is_unreachable = False
-                self.is_behind = "kv.token" in methods and self._is_behind_session(channel)
+                self.is_behind = self._is_behind_session(channel)
             except PeernodeError as failure:
                 self._last_health = "down"
                 self._pending_probe = None

@@ -26,7 +26,6 @@ from ..resilience.circuit import CircuitBreaker, CircuitOpen
 from ..resilience.health_probes import Health
 from ..system.boot_clock import monotonic_s
 from ..system.signal_safe_lock import SignalSafeLock
-from ..text import legacy
 
 T = TypeVar("T")
 Balance = Literal["round_robin", "weighted", "least_in_flight"]
@@ -209,11 +208,6 @@ class RoutedCall(Generic[T]):
 
     def on_response(self, response: Any) -> None:
         """Record a result or error response, and set `is_done` unless a retry is due. Call inside `attempt`."""
-        tokenless = self._route.session.tokenless_methods
-        if is_token_unsupported(response) and self._request.method not in tokenless:
-            tokenless.add(self._request.method)
-            self._tried = self._tried[:-1]
-            return
         self._response = response
         self.is_done = not (is_turned_away(response) and self._has_alternative)
 
@@ -234,13 +228,6 @@ class RoutedCall(Generic[T]):
         untried = [node for node in self._route.balancer.nodes if node not in self._tried]
         has_candidate = len(self._tried) < ATTEMPTS_MAX and any(map(self._route.balancer.weight, untried))
         return (is_read or not self._is_sent) and has_candidate
-
-
-def is_token_unsupported(response: object) -> bool:
-    """Return whether `response` is an older daemon's rejection of the session token parameter."""
-    return isinstance(response, PeernodeError) and legacy.rejects_parameter(
-        response.code, response.message, "after"
-    )
 
 
 def is_turned_away(response: object) -> bool:

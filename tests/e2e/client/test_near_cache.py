@@ -239,37 +239,6 @@ read_tracking.TRACKED_MAX = 10
 """
 
 
-def test_cache_is_bypassed_if_the_daemon_lacks_tracking(daemons: Daemons) -> None:
-    """With an older daemon that lacks read tracking, every read goes to the daemon."""
-    one = daemons("a").start(prefix=patched(NO_TRACKING_SUPPORT))
-    with near(one) as node, one.connect() as uncached:
-        uncached.put("k", "1")
-        assert value(node, "k") == b"1"
-        uncached.put("k", "2")
-        assert value(node, "k") == b"2"
-        assert (node.get("none"), node.near.hits) == (None, 0)
-
-
-NO_TRACKING_SUPPORT = """
-from peernode.api.data import kv
-from peernode.api.data import read_tracking
-from peernode.frontends import dispatch
-
-class KvGet(kv.Params, frozen=True):
-    key: bytes
-    keyspace: str = "default"
-    level: str = "local"
-    after: str | None = None
-
-class Whole(kv.KvGet, frozen=True): ...
-
-def get(api, params, answer):
-    kv.get(api, kv.KvGet(params.key, params.keyspace), answer)
-
-dispatch.METHODS["kv.get"] = dispatch.MethodHandler(KvGet, get)
-"""
-
-
 @pytest.mark.parametrize("key", ["", "\ud800", 7, bytearray(b"k")])
 def test_unusual_keys_behave_as_without_a_cache(daemons: Daemons, key: str) -> None:
     """An invalid or unusual key gives the same error or result as without a near cache."""
