@@ -18,6 +18,12 @@ EXCEPTIONS = {
     ("peernode/frontends/redis/lua/worker.py", "not enough memory"): "Lua has no error codes",
     ("peernode/bridges/sqlite_damage.py", "TREE_HEADING"): "SQLite's findings have no codes",
     ("peernode/bridges/sqlite_damage.py", "UNUSED_PAGE"): "SQLite's findings have no codes",
+    ("peernode/features/leaves/phrases.py", "MEMBER_TROUBLE"): "a leaf's report has problems only as text",
+    (
+        "peernode/features/leaves/phrases.py",
+        "MEMBER_CLOCK_ADVICE",
+    ): "a leaf's report has problems only as text",
+    ("peernode/features/leaves/phrases.py", "is for a node"): "the refusal of a ticket has no kind",
     ("peernode/cli/commands/demo.py", "hello from a"): "this is a stored value, not a message",
     ("peernode/cli/formats/detect.py", "BACKUP_NOTE"): "this only keeps a note from being added twice",
     ("peernode/bridges/sql_sync/syncer.py", "RECREATED"): "this is a stored state, which is never shown",

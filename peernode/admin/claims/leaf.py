@@ -25,12 +25,12 @@ from peernode.protocol.types import NodeId
 from ...api.api import Api
 from ...api.callbacks import result_of
 from ...api.findings import problem
+from ...features.leaves.phrases import MEMBER_TROUBLE
 from ...features.leaves.rules import NOT_OPENED, grant_text, stays_at_site
 from ...features.leaves.summary_channel import UPLINK_NOTES
 from ...features.surveys import survey_stores, surveyed_stop_verdict
 from ...limits import CLAIM_POLL_S, LEAF_STANDING_S
 from ...responses import NO_MEMBER, LeafStatus, NodeFinding, SyncPeer
-from ...text.legacy import MEMBER_TROUBLE
 from .interface import CatchUp, Comparison, KeyCopies, NodeClaims
 
 ANY_MEMBER = "any member"

@@ -21,7 +21,6 @@ from ...api.api import Api, FeatureState
 from ...client.tunnel.client_certificate import Credential
 from ...limits import REMOTE_CLIENT_MEMBERS_MAX
 from ...net.address import STREAM_ERRORS, DialError, connect, expand_address
-from ...net.listener import PEER_GONE_ERRORS
 from ...net.tls import LEAF_ALPN, peer_of
 from ...net.tls_stream import TlsStream
 from .limits import LEAF_HANDSHAKE_S, LEAF_MOVE_S, LEAF_REDIAL_S, LEAF_REFUSED_PAUSE_MAX_S, LEAF_STABLE_S
@@ -36,10 +35,6 @@ ENROLL_HINT = "create a ticket with `peernode invite --client --user NAME`, and 
 NOT_CONNECTED = RequestError(
     "unavailable", "this leaf has not reached a member yet", CONNECT_HINT, retryable=True
 )
-
-
-class OldMember(Exception):
-    """Raised if the dialed member runs a version that does not support leaves."""
 
 
 class LeafDialer:
@@ -98,10 +93,6 @@ class LeafDialer:
         except ProtocolViolation as violation:
             self._on_failure(address, LinkEnd(LeafCloseReason.PROTOCOL, violation.detail))
             return None
-        except OldMember:
-            why = "the member runs a version before 0.5, which has no leaves"
-            self._on_failure(address, LinkEnd(LeafCloseReason.PROTOCOL, why), LEAF_REFUSED_PAUSE_MAX_S)
-            return None
         try:
             lasted_s = await self._serve(link, address) if link.end is None else None
             assert link.end is not None
@@ -112,16 +103,7 @@ class LeafDialer:
 
     async def _open(self, address: str, attempt: trio.CancelScope) -> LeafLink:
         """Connect to a member, and return the link. If the member has refused it, the link's `end` says why."""
-        try:
-            stream = await self._handshake(address, LEAF_PREFIX, attempt)
-        except trio.BrokenResourceError as error:
-            # An old member hangs up on the prefix, but so does a proxy in front of a member that is stopped.
-            if isinstance(error.__cause__, PEER_GONE_ERRORS):
-                probe = await self._handshake(address, b"", attempt)
-                probe.socket.close()
-                if probe.tls.selected_alpn_protocol() != LEAF_ALPN:
-                    raise OldMember from None
-            raise
+        stream = await self._handshake(address, attempt)
         try:
             member = peer_of(stream, self.credential.cluster, LEAF_ALPN)
             self.credential.revocations.admit(stream, member)
@@ -133,12 +115,12 @@ class LeafDialer:
             raise
         return link
 
-    async def _handshake(self, address: str, prefix: bytes, attempt: trio.CancelScope) -> TlsStream:
+    async def _handshake(self, address: str, attempt: trio.CancelScope) -> TlsStream:
         on_socket = partial(self._shared.runtime.links.inject_faults, peer=None, dialled=address)
         sock = await connect(address, LEAF_CONNECT_S[self._board.hello.network], on_socket, extends=attempt)
         try:
             stream = TlsStream(sock, self.credential.context)
-            await sock.send(prefix)
+            await sock.send(LEAF_PREFIX)
             await stream.do_handshake()
         except BaseException as error:
             sock.close()
@@ -173,12 +155,13 @@ class LeafDialer:
             if trio.current_time() >= move_s:
                 link.close(None, "the leaf changes its member once a day")
 
-    def _on_failure(self, address: str, end: LinkEnd, pause_s: float = LEAF_REDIAL_S) -> None:
+    def _on_failure(self, address: str, end: LinkEnd) -> None:
         earlier_s, _ = self._refusals.pop(address, (0.0, 0.0))
         if end.reason is not None:
             is_temporary = end.reason is LeafCloseReason.UNAVAILABLE
             pause_s = min(
-                max(pause_s, 2 * earlier_s), REJECTED_REDIAL_S if is_temporary else LEAF_REFUSED_PAUSE_MAX_S
+                max(LEAF_REDIAL_S, 2 * earlier_s),
+                REJECTED_REDIAL_S if is_temporary else LEAF_REFUSED_PAUSE_MAX_S,
             )
             self._refusals[address] = pause_s, trio.current_time() + pause_s * self._random.uniform(0.5, 1)
         if self._failures.pop(address, None) != end:

@@ -20,8 +20,8 @@ from ...client.tunnel.client_certificate import Credential, redeem_once
 from ...log import Log
 from ...runtime.data_dir import DataDir, DataDirError
 from ...runtime.time_and_random import Environment
-from ...text.legacy import is_ticket_for_node
 from .limits import LEAF_REDIAL_S
+from .phrases import is_ticket_for_node
 
 
 class TicketWithoutUser(Exception):

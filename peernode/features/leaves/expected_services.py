@@ -68,7 +68,7 @@ def _missing(
     unsynced = directories - {
         bridge.keyspace for leaf in summaries for bridge in leaf.bridges if bridge.command == "files"
     }
-    # A leaf of version 0.5 does not list its responders, and so may answer any topic.
+    # A stored report may lack the list of responders. Its leaf may then answer any topic.
     answered = [
         topic for leaf in summaries for topic in ([""] if leaf.responders is None else leaf.responders)
     ]

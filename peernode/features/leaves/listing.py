@@ -19,8 +19,8 @@ from ...api.display_names import name_of
 from ...api.rpc_types import Params, Responder
 from ...bridge_reports import OUT_OF_SYNC_FIELDS, Report
 from ...text.leaves import NEVER_CONNECTED, Leaf, LeafBridge, LeafPage
-from ...text.legacy import blames_member_clock
 from .expected_services import note_missing_services
+from .phrases import blames_member_clock
 from .problem_clock import ProblemClock, Trouble
 from .site_problems import Site, assign_copies, expected_copies, mark_replaced, site_troubles
 from .subdirectories import SubdirectoryComparison

@@ -6,21 +6,14 @@ event, or receive an answer.
 
 from __future__ import annotations
 
-from contextlib import suppress
-from functools import partial
-
 import msgspec
-import trio
 
-from peernode.protocol.features.events.courier import RESEND_S
 from peernode.protocol.features.events.messages import (
     Answer,
     FromLeaf,
     LeafOffer,
     OfferStatus,
-    OwnTags,
     Permit,
-    PermitRequest,
 )
 from peernode.protocol.features.leaves.link import SetLeafSummary
 from peernode.protocol.features.leaves.requests import (
@@ -37,7 +30,6 @@ from peernode.protocol.types import NodeId
 from ...api.api import Api
 from .limits import LEAF_ANSWER_BURST_BYTES, LEAF_ANSWER_BYTES_PER_S
 from .link import LeafLink, decode
-from .selection import tags_in
 from .summary import decode_summary, encode_summary
 from .switchboard import SWITCHBOARD, ChannelHandler
 from .token_bucket import TokenBucket
@@ -46,7 +38,6 @@ from .topic_grants import may_receive
 MESSAGE_COST_BYTES = 2048
 """The fixed cost that a leaf's rate limit adds to the size of each message, because the member has to sign it."""
 MESSAGES_PER_OFFER = 4
-SUMMARY_POLL_S = 0.25
 TAG_CHANGE_INTERVAL_S, TAG_CHANGE_BURST = 30.0, 64
 """How often a link may change its leaf's tags. Each change costs the members a replicated write."""
 
@@ -90,8 +81,6 @@ class RequestForwarder(ChannelHandler):
         if not (isinstance(content, OfferStatus) or may_receive(self._api, link.peer, content.bid.topic)):
             refusal = ToLeaf(message.requester, None, Permit(content.bid, 0, 0, 0))
             link.send(self._channel, msgspec.msgpack.encode(refusal))
-        elif isinstance(content, PermitRequest) and content.bid.is_selected and content.node_tags is None:
-            self._api.runtime.start_task(partial(self._forward_with_tags, link, message.requester, content))
         else:
             self._api.runtime.dispatch(ForwardFromLeaf(link.peer, forwarded))
 
@@ -100,21 +89,6 @@ class RequestForwarder(ChannelHandler):
         self._links.get(link.peer, {}).pop(link, None)
         if not self._links.get(link.peer):
             self._links.pop(link.peer, None)
-
-    async def _forward_with_tags(self, link: LeafLink, requester: bytes, asked: PermitRequest) -> None:
-        """Forward a version 0.5 leaf's message that asks for permission to start a request, adding the leaf's tags.
-
-        The tags come from the status report that the leaf has sent on this link, because the leaf may have been
-        restarted with other tags since the request selected it. If that report does not arrive in time, nothing is
-        forwarded, and the leaf asks again.
-        """
-        with trio.move_on_after(RESEND_S):
-            while not self._api.node.has_leaf_summary(link.id):  # noqa: ASYNC110
-                await trio.sleep(SUMMARY_POLL_S)
-            with suppress(msgspec.ValidationError):  # the tags are unknown, or not valid in a message
-                own = msgspec.convert([tags_in(self._api.node.leaf_summary(link.id)), True], OwnTags)
-                asked = msgspec.structs.replace(asked, node_tags=own)
-            self._api.runtime.dispatch(ForwardFromLeaf(link.peer, FromLeaf.of(requester, asked)))
 
     def _store_tags(self, link: LeafLink, tags: dict[str, str]) -> None:
         """Update the tags in the stored status report (summary) of a leaf.

@@ -13,8 +13,8 @@ from peernode.protocol.features.leaves.link import KnownLeaf
 from ...api.api import Api
 from ...bridge_reports import COMMANDS, RECEIVES, WRITER_ROLES, Report, copy_problem, keeps
 from ...text.leaves import AWAY, BEHIND, CLONED, OVER_SHARE, Leaf
-from ...text.legacy import is_member_trouble
 from ..expected_bridges import EXPECTED_BRIDGES
+from .phrases import is_member_trouble
 from .problem_clock import Trouble
 from .summary import TRANSFERRING, BridgeSummary, Summary
 from .topic_grants import may_receive

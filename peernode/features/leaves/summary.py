@@ -49,7 +49,7 @@ class BridgeSummary(msgspec.Struct, frozen=True, array_like=True, omit_defaults=
     """The state of one sync process (bridge) of a leaf, such as `peernode files`, in the leaf's status report.
 
     `total` is the checksum of the file versions in a directory, or of a copy of a database. A bridge that syncs only
-    a `subdirectory` has its checksum in `subtotal` instead, because a member of version 0.5 would compare `total`
+    a `subdirectory` has its checksum in `subtotal` instead, because members compare `total`
     with the checksum of the whole directory.
 
     `role` is set only for a bridge that has stopped, keeps failing, or has not yet reported its state, and for a
@@ -71,8 +71,8 @@ class Summary(msgspec.Struct, frozen=True, array_like=True):
     """A leaf's status report, which members do not verify. `is_cut` means that a list in it was truncated.
 
     `topics` are the topics of the leaf's running `reply` commands that are meant for the members' requests.
-    `responders` has the topic prefixes of all its responders, including client programs and stopped commands. It is
-    None in a report from version 0.5.
+    `responders` has the topic prefixes of all its responders, including client programs and stopped commands. A
+    stored report may lack it, and it is then None.
     """
 
     name: str

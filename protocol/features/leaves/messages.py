@@ -125,8 +125,8 @@ class Range(Message, frozen=True):
 class Open(Message, frozen=True, tag=1):
     """The first request on a leaf link. `run` differs for each start of the leaf.
 
-    `reached` is the (writer id, sequence number) of the leaf's last write that a member has confirmed. A leaf of
-    version 0.5 sends none, and does not understand the fields of `Page` that describe damage.
+    `reached` is the (writer id, sequence number) of the leaf's last write that a member has confirmed. A member
+    refuses a leaf that omits it, because that leaf would ignore the fields of `Page` that describe damage.
     """
 
     run: Counter
@@ -203,7 +203,7 @@ class Standing(Message, frozen=True):
 class Opened(Message, frozen=True):
     """A member's response to `Open`: the leaf's grants, and how far the members have received its writes.
 
-    `horizons` has the timestamp of the newest purged delete, by keyspace.
+    `horizons` has the timestamp of the newest purged delete, by keyspace. A leaf refuses a member that omits it.
     """
 
     user: str
@@ -289,7 +289,7 @@ class Update(Message, frozen=True):
     `has_missed` means that changed rows were left out, so that the leaf must compare all its keys again. `ended`
     lists the writers whose last writes the members have lost for good, each with the highest sequence number that the
     leaf holds. `time_ms` is the member's cluster time, or 0 if the update has no response. `is_time_stale` means that
-    this time is behind the member's own timestamps. `clock` accompanies the time, unless the member runs 0.5.
+    this time is behind the member's own timestamps. `clock` accompanies the time.
     """
 
     rows: list[Row]

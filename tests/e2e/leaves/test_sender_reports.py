@@ -117,7 +117,7 @@ def test_the_report_reveals_that_the_last_records_are_gone(fleet):  # noqa: F811
 
 @pytest.mark.long
 def test_a_sender_that_makes_no_reports_is_known_but_not_vouched_for(fleet):  # noqa: F811
-    """A leaf of version 0.5 lacks the channel, and only its summary names the sender."""
+    """Only the leaf's summary names the sender, as after a restart of the member."""
     shop = Shop(
         fleet, patched(f"import {daemon_side.__name__} as it\nit.ReportSender.__init__ = lambda *_: None")
     )

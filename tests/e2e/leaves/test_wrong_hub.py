@@ -116,13 +116,14 @@ def test_what_version_0_5_has_refused_is_not_retried(daemons: Daemons) -> None:
         old = "env", f"PYTHONPATH={old_releases.code_of(PROTOCOL_8, daemons.home / 'release')}"
     except old_releases.NoHistory as missing:
         old_releases.skip(missing)
-    with (hub := daemons("hub").start()).connect() as office:
+    with (hub := daemons("hub").start(prefix=old)).connect() as office:
         office.put("void", "tea", keyspace=SALES)
     leaf = add_leaf(daemons, hub, "shop", GRANT, prefix=old)
     with losing_grant(hub, leaf, old), leaf.connect() as site:
         site.delete("void", keyspace=SALES)
     leaf.terminate()
-    invite_leaf(hub, "shop", GRANT)
+    hub.terminate()
+    invite_leaf(hub.start(listen=hub.address), "shop", GRANT)
     assert_not_retried(daemons, hub, start_leaf(leaf), {"void": b"tea"})
 
 

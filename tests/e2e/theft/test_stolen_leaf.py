@@ -212,7 +212,7 @@ def test_malformed_input_closes_only_its_link(scene: Scene) -> None:
     """Frames, requests, sizes and counts beyond the limits are each a protocol error."""
     row = Row(1, b"k", hlc=1)
     requests = [
-        Open(1, []),
+        Open(1, [], (0, 0)),
         Pull(1, bytes(2000), START, is_whole=True),
         Pull(1, b"", START, is_whole=True, origins=[(bytes(32), 0, 0, 0)] * 9000),
         Push([], 1 << 63, 0, is_last=True),
@@ -275,7 +275,7 @@ def test_nothing_passes_after_the_user_is_removed(own_scene: Scene) -> None:
     scene.await_other()
     for _ in range(2):
         for thief in (*thieves, *map(scene.thief, scene.members)):
-            thief.send(CORE, encode(Open(1, [])))
+            thief.send(CORE, encode(Open(1, [], (0, 0))))
             thief.send(
                 CORE, encode(Push([Upload(1, 1, [Row(sales, b"shop1/late", 0, now, b"x")])], 1, 1, True))
             )

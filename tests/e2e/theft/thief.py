@@ -80,7 +80,7 @@ class Thief:
         self.sock.close()
 
     def open(self) -> Thief:
-        opened = self.ask(Open(next(RUNS), []), "opened").opened
+        opened = self.ask(Open(next(RUNS), [], (0, 0)), "opened").opened
         self.keyspaces = {it.name: it.keyspace for it in opened.ranges}
         return self
 

@@ -278,7 +278,7 @@ class RandomRun(World):
             if (owner := owner_of(it)) and owner[0] in NAMES
         ]
         link = self.connect(self.x, member)
-        requests: list[object] = [Open(1, [])]
+        requests: list[object] = [Open(1, [], (0, 0))]
         for owner, entry in self.rng.sample(stored, min(2, len(stored))):
             requests.append(Push([Upload(1, 1, [self._distorted(Row.of(owner, entry))])], 1, 1, True))
         requests.append(Pull(self.rng.choice(list(NAMES)), self.rng.choice((b"x/", *PREFIXES)), START, True))

@@ -87,7 +87,7 @@ def lose(world: World, member: Host) -> None:
 
 def lie(world: World, member: Host, row: Row) -> None:
     link = world.connect(world.x, member)
-    for request in (Open(1, []), Push([Upload(1, 1, [row])], 1, 1, True)):
+    for request in (Open(1, [], (0, 0)), Push([Upload(1, 1, [row])], 1, 1, True)):
         world.handle(member, LeafPayloadReceived(link.id, encode(request)))
     world.advance(0.2)
 

@@ -13,12 +13,9 @@ from peernode.protocol.access.rights import Level
 from peernode.protocol.core.disk import DiskState
 from peernode.protocol.features.claims.overrides import AcknowledgeDamage
 from peernode.protocol.features.leaves import pages
-from peernode.protocol.features.leaves.leaf import uplink
 from peernode.protocol.features.leaves.leaf.comparison import Comparison
 from peernode.protocol.features.leaves.member.damaged_store import StoreDamage
 from peernode.protocol.features.leaves.member.intake import Intake
-from peernode.protocol.features.leaves.member.session import Session
-from peernode.protocol.features.leaves.messages import Open, decode_update
 from peernode.protocol.features.leaves.rows import hidden_rows
 from peernode.protocol.inputs import DiskChecked, Increment, Put
 from peernode.protocol.replica.lost_keys import LostKeys
@@ -243,28 +240,6 @@ def purged_delete_on_a_doubtful_member():
     world.finish()
 
 
-def leaf_of_the_last_release():
-    """It ignores the marks of a page, and is served all the same."""
-    with planted(ignore_marks):
-        world, hub = start()
-        value = world.put(hub, PRICE)
-        world.damage(hub, stored_as(PRICE))
-        link = world.uplinks.get(world.a)
-        world.require_service(hub)
-        require(world.shown(world.a, PRICE) == {value}, "kept: the leaf has dropped its copy")
-        require(world.uplinks.get(world.a) is link, "served: the link is closed")
-        world.require_not_current(world.a)
-
-
-def ignore_marks(patch):
-    def decode(payload):
-        update = decode_update(payload)
-        return replace(update, page=update.page and replace(update.page, damaged=[], is_doubtful=False))
-
-    patch.setattr(uplink, "Open", lambda run, origins, *_: Open(run, origins))
-    patch.setattr(uplink, "decode_update", decode)
-
-
 def another_member_is_alive():
     """A leaf is sent away once, and served if it comes back."""
     world, hub, _ = start(2)
@@ -346,12 +321,6 @@ def no_doubt(patch):
 def purged_rows_return(patch):
     "A leaf uploads every row that a doubtful member lacks."
     wrap(patch, StoreDamage, "marked", unmarked(purged_ms=0))
-
-
-@caught_by(leaf_of_the_last_release, "kept")
-def all_leaves_know_marks(patch):
-    "A member sends marked pages to any leaf."
-    patch.setattr(Session, "knows_damage", property(lambda _: True, noop), raising=False)
 
 
 @caught_by(another_member_is_alive, "served")

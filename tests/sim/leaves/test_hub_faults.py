@@ -45,7 +45,7 @@ def refused_counts_as_sent(patch):
 @caught_by(scripts.refused_write_precedes_a_purged_delete, "once")
 def retried_before_the_horizon(patch):
     "A refused write is retried whatever its age."
-    patch.setattr(Resupply, "_horizon", lambda *_: 0)
+    wrap(patch, Resupply, "begin", lambda begin, resupply, turn, _: begin(resupply, turn, {}))
 
 
 @caught_by(scripts.restored_hub_has_lost_its_changes, "last write|no rollback")

@@ -12,7 +12,7 @@ expired by its own clock too.
 
 from __future__ import annotations
 
-from ....clock import COUNTER_BITS, PLAUSIBLE_CLOCK_MIN_MS, timestamp_ms
+from ....clock import COUNTER_BITS, PLAUSIBLE_CLOCK_MIN_MS
 from ....core.turn import Turn
 from ....store_wiring import StoreComponents
 from ....types import FullKey
@@ -31,14 +31,12 @@ class LeafTime:
         if self._root.clock.is_ahead(self._root.clock.last, turn.now):
             self._root.time.follow(None, turn.now)  # only `_repair_timestamps` may repeat a failed repair
 
-    def follow(self, turn: Turn, update: Update, asked_s: float) -> list[FullKey]:
+    def follow(self, turn: Turn, update: Update, state: ClockState, asked_s: float) -> list[FullKey]:
         """Adopt the cluster time in a member's response, unless the round trip since `asked_s` explains the offset.
 
         Returns the keys that were dropped because their timestamps are now in the future. They must be fetched again.
         """
         root, now = self._root, turn.now
-        last_ms = timestamp_ms(root.clock.last) if update.is_time_stale else 0
-        state = update.clock or ClockState(last_ms, is_synchronized=False, is_confirmed=True)
         self.is_member_synchronized = state.is_synchronized
         latest_ms = update.time_ms + 1000 * (now.mono_s - asked_s)
         if root.time.refutes(latest_ms, now, is_synchronized=state.is_synchronized) or (

@@ -1,7 +1,7 @@
 """Keeps a leaf's writes that the members have refused, and uploads them again when they may be accepted.
 
 A refused key is listed in `REFUSED_KEYSPACE`, and its rows are kept unchanged in a separate record. Deleting the key
-from that keyspace discards the write. A key without a record, as version 0.5 writes them, is listed but never
+from that keyspace discards the write. A stored key that has no record is listed but never
 retried.
 
 The rows are uploaded again when the leaf gets a grant for them, unless they are older than the member's newest purged

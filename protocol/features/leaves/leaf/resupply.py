@@ -47,14 +47,14 @@ class Resupply:
         self._outbox = mirror.outbox
         self._state = mirror.state
         self._supplied: dict[Origin, int] = {}
-        self._horizons: Mapping[int, int] | None = None
+        self._horizons: Mapping[int, int] = {}
         self._reviewed_until: bytes | None = None
         self._retries_all, self._retry_all_at_s = False, 0.0
 
-    def begin(self, turn: Turn, horizons: Mapping[int, int] | None) -> None:
+    def begin(self, turn: Turn, horizons: Mapping[int, int]) -> None:
         """Restart the search for rows to upload again, because the leaf has a new link.
 
-        `horizons` has the member's newest purged delete by keyspace, or is None for version 0.5.
+        `horizons` has the member's newest purged delete by keyspace.
         """
         self._horizons, self._retries_all = horizons, turn.now.mono_s >= self._retry_all_at_s
         self.restart()
@@ -99,7 +99,7 @@ class Resupply:
         """
         doubtful, of_bridges = defaultdict[FullKey, list[Entry]](list), set[FullKey]()
         for row in rows:
-            is_old = row.value is not None and row.hlc <= self._horizon(row.keyspace, time_ms)
+            is_old = row.value is not None and row.hlc <= self._horizons.get(row.keyspace, 0)
             if not is_old and row.hlc <= time_ms + AHEAD_MAX_MS << COUNTER_BITS:
                 self._outbox.requeue(turn, row, is_unseen=True)
             elif (owner := owner_of(row)) is not None:
@@ -129,7 +129,7 @@ class Resupply:
                     refused.remove(turn, refusal)
             elif refusal.is_doubtful and self._is_superseded(refusal):
                 refused.remove(turn, refusal)
-            elif self._may_retry(refusal, time_ms):
+            elif self._may_retry(refusal):
                 refused.retry(turn, refusal)
         if self._reviewed_until is None:
             if self._retries_all:
@@ -159,7 +159,7 @@ class Resupply:
         seen = 0 if origin[0] == self._state.rolled_back else self._outbox.member_heads.get(origin, 0)
         return max(self._supplied.get(origin, 0), seen)
 
-    def _may_retry(self, refusal: Refusal, time_ms: int) -> bool:
+    def _may_retry(self, refusal: Refusal) -> bool:
         """Return whether a refused write should be uploaded again now.
 
         One that is older than the member's newest purged tombstone is not, because it could undo that delete.
@@ -168,14 +168,9 @@ class Resupply:
         is_granted = refusal.enrollment == self._state.enrollment and self._mirror.ranges.may_write(
             refusal.owner
         )
-        is_recent = all(row.hlc > self._horizon(row.full_key[0], time_ms) for row in refusal.rows)
+        is_recent = all(row.hlc > self._horizons.get(row.full_key[0], 0) for row in refusal.rows)
         # Increments would count nowhere without their counter.
         has_key = any(not row.hidden_keyspace for row in refusal.rows) or not refusal.increments
         return (
             is_due and is_granted and is_recent and (has_key or self._root.replica.exists(refusal.owner, 0))
         )
-
-    def _horizon(self, keyspace: int, time_ms: int) -> int:
-        if self._horizons is None:
-            return time_ms - self._root.replica.horizons.tombstone_age_ms << COUNTER_BITS
-        return self._horizons.get(keyspace, 0)

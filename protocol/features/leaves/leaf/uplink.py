@@ -25,6 +25,7 @@ from ..link import CloseLeafLink, LeafCloseReason, LeafRange, UplinkStatus
 from ..messages import (
     START,
     Ask,
+    ClockState,
     Compared,
     HeldOrigins,
     Open,
@@ -372,6 +373,11 @@ class Uplink(Component):
         except DECODE_ERRORS as error:
             self._close(turn, connection, LeafCloseReason.PROTOCOL, f"an update is malformed: {error}")
             return
+        if update.opened is not None and update.opened.horizons is None:
+            self._close(
+                turn, connection, LeafCloseReason.PROTOCOL, "the member is too old; upgrade it to 1.0"
+            )
+            return
         heads, outbox = as_vector(update.heads), self._outbox
         connection.heads |= heads
         connection.half_synced = update.half_synced
@@ -387,8 +393,8 @@ class Uplink(Component):
             self._uploader.on_pushed(
                 turn, connection, connection.push, update.pushed, has_missed=update.has_missed
             )
-        if update.time_ms:
-            self._follow_clock(turn, connection, update)
+        if update.clock is not None:
+            self._follow_clock(turn, connection, update, update.clock)
         self._comparison.apply(turn, update.rows)
         if update.standing is not None:
             connection.standing, connection.answered = update.standing, connection.asked
@@ -402,11 +408,11 @@ class Uplink(Component):
         connection.is_open = True
         if self._state.cluster:
             is_other_cluster = connection.cluster != self._state.cluster
-        else:  # version 0.5 has not recorded the cluster
+        else:  # a stored state may lack the cluster
             known = [(node, lineage) for node, lineage, _, _ in self._origins()]
             is_other_cluster = bool(known) and connection.heads.keys().isdisjoint(known)
         self.mirror.set_grants(opened, connection.cluster, is_other_cluster=is_other_cluster)
-        self._resupply.begin(turn, opened.horizons)
+        self._resupply.begin(turn, opened.horizons or {})
         self._waiting.retry_soon(turn)
         self._outbox.set_progress(opened.progress)
         passed = self._outbox.passed_by_a_copy(opened.progress, self._state.reached)
@@ -418,9 +424,9 @@ class Uplink(Component):
         self._state.member = connection.member
         self._set_progress(turn, opened.progress)
 
-    def _follow_clock(self, turn: Turn, connection: Connection, update: Update) -> None:
+    def _follow_clock(self, turn: Turn, connection: Connection, update: Update, clock: ClockState) -> None:
         kind = Open if update.opened else Push if update.pushed else Pull
-        for owner in self.time.follow(turn, update, connection.asked_s.get(kind, turn.now.mono_s)):
+        for owner in self.time.follow(turn, update, clock, connection.asked_s.get(kind, turn.now.mono_s)):
             self.mirror.refill(connection, owner)
 
     def _set_progress(self, turn: Turn, progress: Progress) -> None:

@@ -378,13 +378,16 @@ class Gateway(Component):
             raise LinkFault(f"the member's store is {max(state, Completeness.DAMAGED).name.lower()}")
 
     def _open(self, turn: Turn, session: Session, request: Open) -> int:
+        if request.reached is None:
+            raise LinkFault(
+                "this leaf is too old for its member; upgrade it to 1.0", LeafCloseReason.PROTOCOL
+            )
         user, client = self._user_of(session), session.client
         if not self._root.readiness.may_write(turn):
             raise LinkFault("the member has just started")
         if (progress := self._receipts.progress_of(client)) is None:
             raise LinkFault("the member has not yet received what this leaf has uploaded earlier")
-        session.knows_damage = request.reached is not None
-        if request.reached and self._damage.has_lost_receipt(client):
+        if self._damage.has_lost_receipt(client):
             progress = merged(progress, {request.reached[0]: (request.reached[1], 0)})
             if not self._root.disk.state.unwritable_reason:
                 self._receipts.write(turn, client, progress)
@@ -444,11 +447,6 @@ class Gateway(Component):
         page = self._damage.marked(page, pull)
         if page.damaged or page.is_doubtful:
             session.has_damaged_page = True
-            if not session.knows_damage:
-                # Such a leaf asks for no whole page in a round that has missed changes, and infers no deletes.
-                if pull.is_whole:
-                    raise LinkFault("the member's store is damaged")
-                session.queue(None)
         session.page = page
         return cost + rows_read + sum(row.size for row in page.rows) // BYTES_PER_ROW
 

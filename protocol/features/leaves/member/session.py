@@ -69,8 +69,6 @@ class Session:
         self.leaf_heads: dict[Origin, int] = {}
         self.sent_heads: dict[Origin, int] = {}
         """The version vector that the leaf was sent last, limited to the writers that concern it."""
-        self.knows_damage = False
-        """Whether the leaf understands the fields of `Page` that describe damage. One of version 0.5 does not."""
         self.has_damaged_page = False
         """Whether a page of the leaf's latest comparison has reported corrupt or lost rows."""
         self.is_compared = False
