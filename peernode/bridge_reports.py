@@ -107,7 +107,6 @@ REPORT_SHAPES = {
         max_file_size=_integer,
         changed_ms=_integer,
         scanning=_flag,
-        responds=_flag,
         saved_in=_nullable(_text),
         databases=_list(_text),
         databases_in_use=_list(_text),
@@ -136,7 +135,7 @@ REPORT_SHAPES = {
         token=_nullable(_name),
     ),
 }
-"""The shape of each kind of report. The required fields are those that version 0.2 writes."""
+"""The shape of each kind of report."""
 REPLY_SHAPES = {
     "files": _object({"node": _name, "place": _text, "total": _integer, "pending": _count}),
     "keep": _object({"place": _text, "total": _nullable(_integer), "role": _text}),
@@ -244,10 +243,9 @@ def subtotals_request(subdirectories: Iterable[str]) -> bytes:
 def confirm_directories(group: list[Report], replies: list[Report]) -> tuple[list[Report], list[str]]:
     """Update the `files` reports of one keyspace from the replies. Return them, and a doubt for each unlisted bridge.
 
-    The report of a bridge that did not reply gets `no_response`. Bridges of version 0.2 never reply, so their reports
-    are left unchanged.
+    The report of a bridge that did not reply gets `no_response`.
     """
-    current = [_confirmed(report, replies) if report.get("responds") else report for report in group]
+    current = [_confirmed(report, replies) for report in group]
     return current, [
         f"{place} on {node} is not compared, because its report has not arrived: see peernode health"
         for node, place in sorted({*map(_bridge_of, replies)} - {*map(_bridge_of, group)})

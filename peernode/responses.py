@@ -31,18 +31,18 @@ class Member(TypedDict):
     version: str
     reached: bool
     self: bool
-    via: NotRequired[str | None]
+    via: str | None
     """The name of the member that relays between this node and the member, or None if none does."""
-    behind_nat: NotRequired[bool]
+    behind_nat: bool
     """Whether the member accepts no connections from a member that it has connected to."""
-    network: NotRequired[str]
+    network: str
     """The profile of the member's link: lan, wan or metered."""
-    dead_after_ms: NotRequired[int]
+    dead_after_ms: int
     """The longest outage of the member that is not a death, or 0 for the timeouts of a LAN."""
-    aliases: NotRequired[list[str]]
-    """Other addresses of the member, for peers that cannot reach `address`. Since 0.5."""
+    aliases: list[str]
+    """Other addresses of the member, for peers that cannot reach `address`."""
     last_seen_ms: NotRequired[int | None]
-    """As in `RosterMember`. It is None too if the member is not on the roster. Since 0.5."""
+    """As in `RosterMember`. It is None too if the member is not on the roster."""
 
 
 class RosterMember(TypedDict):
@@ -88,8 +88,8 @@ class ServiceInstance(TypedDict):
     """The result of the instance's check. A passing instance is `unreachable` instead if `reachable` is false."""
     reason: str
     """Why the instance is not passing, or empty."""
-    reachable: NotRequired[bool]
-    """Whether `address` leads to the instance from the machine of the node that answers. Since 0.5."""
+    reachable: bool
+    """Whether `address` leads to the instance from the machine of the node that answers."""
 
 
 class Clock(TypedDict):
@@ -121,13 +121,13 @@ class Status(TypedDict):
     leave_waits_for: list[str]
     """What the handoff of this node's shard replicas is waiting for, while it runs."""
     address: str
-    network: NotRequired[str]
-    dead_after_ms: NotRequired[int]
+    network: str
+    dead_after_ms: int
     """This node's network profile, as in `Member`."""
     members: dict[str, int]
     """The number of members in each state."""
     keys: int
-    user_keys: NotRequired[int | None]
+    user_keys: int | None
     """Unlike `keys`, includes `shard_keys` and omits the keyspaces of locks and bridges. None until it is counted."""
     digest: str
     """A hash of the store's content. Nodes with equal content have equal digests."""
@@ -143,8 +143,8 @@ class Status(TypedDict):
     """
     written_anew: int
     """The number of resurrected keys. A long-absent member wrote them, and they may have been deleted since."""
-    collection_rows: NotRequired[bool]
-    """Whether the cluster has stored a Redis collection as rows, after which it refuses nodes older than 0.3."""
+    collection_rows: bool
+    """Whether the cluster has stored a Redis collection as rows."""
     loop_lag_ms: float
     run: int
     uptime_ms: int
@@ -160,14 +160,14 @@ class Status(TypedDict):
     disk_bytes: int
     """The size of the database. `used_bytes` of it hold data, and the rest is free for future writes."""
     used_bytes: int
-    memory_bytes: NotRequired[int | None]
+    memory_bytes: int | None
     """The resident memory of the daemon, or None if the system does not report it."""
-    memory_target_bytes: NotRequired[int]
+    memory_target_bytes: int
     """The value of `run --memory`, or its default."""
     refused: dict[str, int]
     first_sync: str
     """Why the node has not completed its first sync or formed its cluster, or an empty string if it has."""
-    completeness: NotRequired[str]
+    completeness: str
     """The state of the root store: current, behind, damaged, copied or filling."""
     refusing_seeds: dict[str, str]
 
@@ -178,7 +178,7 @@ class Health(TypedDict):
     healthy: bool
     reasons: list[str]
     is_awaited: NotRequired[bool]
-    """Present if all reasons end by themselves, as while a blob is arriving. Since 1.0."""
+    """Present if all reasons end by themselves, as while a blob is arriving."""
     may_fail: NotRequired[list[str]]
     """Descriptions of how many of which voters may fail. Present only if the cluster has a witness."""
     member_silent_ms: NotRequired[int]
@@ -218,13 +218,13 @@ class SyncStatus(TypedDict):
 
     in_sync: bool
     peers: list[SyncPeer]
-    reasons: NotRequired[list[str]]
-    """Why `in_sync` is false, apart from blobs. Older daemons do not report it."""
-    pending_blobs: NotRequired[int]
+    reasons: list[str]
+    """Why `in_sync` is false, apart from blobs."""
+    pending_blobs: int
     """The number of blobs that this node has yet to fetch."""
-    bytes_done: NotRequired[int]
-    bytes_remaining: NotRequired[int]
-    """The progress of the blobs and snapshots that this node is receiving. Older daemons do not report it."""
+    bytes_done: int
+    bytes_remaining: int
+    """The progress of the blobs and snapshots that this node is receiving."""
 
 
 class OkToStop(TypedDict):
@@ -263,10 +263,10 @@ class Info(TypedDict):
     version: str
     protocol: list[int]
     methods: list[str]
-    outage_ms: NotRequired[int]
+    outage_ms: int
     """The longest outage that the default leases of this node's clients survive, or 0 on a LAN."""
-    time_ms: NotRequired[int]
-    """Cluster time, in Unix milliseconds. Nodes older than 0.5 omit it."""
+    time_ms: int
+    """Cluster time, in Unix milliseconds."""
 
 
 class CacheStats(TypedDict):
@@ -436,10 +436,10 @@ class Keyspace(TypedDict):
     """If `conflict` is set, the number of this keyspace's keys on this node, capped at 1000."""
     placement: KeyspacePlacement | None
     """Where the shards are, or None if the keyspace is not sharded."""
-    half_synced: NotRequired[bool]
-    """Whether an unfinished sync has changed the keyspace on this node. Nodes older than 0.5 omit it."""
+    half_synced: bool
+    """Whether an unfinished sync has changed the keyspace on this node."""
     deletes_kept: NotRequired[DeletesKept]
-    """Only in results of `keyspace`, for the policies "fww" and "manual", if all members can purge their deletes."""
+    """Only in results of `keyspace`, for the policies "fww" and "manual"."""
     unconfirmed: NotRequired[list[str]]
     """The members not known to have the definition of a sharded keyspace. Only in results of `create_keyspace`."""
     created: NotRequired[bool]
@@ -519,7 +519,7 @@ class MetricsReport(TypedDict):
     version: str
     uptime_ms: int
     keys: int
-    user_keys: NotRequired[int | None]
+    user_keys: int | None
     digest: str
     disk_bytes: int
     behind: int
@@ -605,12 +605,12 @@ class FindingKind(TypedDict):
 
     check: str
     about: str
-    summary: NotRequired[str | None]
-    """What a user who may not read all keys sees instead, or None if the finding is public. Since 0.5."""
+    summary: str | None
+    """What a user who may not read all keys sees instead, or None if the finding is public."""
     bridge: NotRequired[str]
-    """The command of the bridge that has the problem, such as `files /etc/nginx`. Since 0.5."""
+    """The command of the bridge that has the problem, such as `files /etc/nginx`."""
     is_awaited: NotRequired[bool]
-    """Whether the finding ends by itself, and so is no problem of a site. Since 0.6.
+    """Whether the finding ends by itself, and so is no problem of a site.
 
     A command has yet to connect to a member that has just started, or a blob is arriving.
     """
@@ -640,13 +640,13 @@ class ProbeReport(TypedDict):
     is_here: bool
     hosts: list[str]
     """The network addresses of the node's machine."""
-    relays: NotRequired[dict[str, list[str]]]
-    """For the id of each member that the node reaches through a relay, the ids of all possible relays. Since 0.4."""
-    no_relay: NotRequired[bool]
+    relays: dict[str, list[str]]
+    """For the id of each member that the node reaches through a relay, the ids of all possible relays."""
+    no_relay: bool
     """Whether the node was started with `--no-relay`."""
-    dial_failures: NotRequired[dict[str, DialFailureKind]]
-    """The kind of each error in `dials`. Since 0.5."""
-    aliases: NotRequired[dict[str, str]]
+    dial_failures: dict[str, DialFailureKind]
+    """The kind of each error in `dials`."""
+    aliases: dict[str, str]
     """By member id, the address at which a member has answered, if it did not answer at its advertised one."""
 
 
@@ -668,5 +668,5 @@ class StoreInfo(TypedDict):
     disk_bytes: int
     collection_rows: bool
     has_blobs: bool
-    has_users: NotRequired[bool]
+    has_users: bool
     clock: Clock

@@ -23,7 +23,7 @@ from ..features.sharding.store_check import check_shards
 from ..runtime.integrity_checks import IntegrityResult
 
 
-class StoreCheck(Params, frozen=True, omit_defaults=True):  # an older replica rejects unknown parameters
+class StoreCheck(Params, frozen=True):
     """Parameters of `store.check`.
 
     `fresh` forces a new check. By default the previous result is reused if it is recent, relative to how long that

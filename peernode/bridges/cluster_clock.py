@@ -17,7 +17,7 @@ TOLERANCE_MS = 1000
 class ClusterClock:
     """Reads cluster time from the daemon. Methods raise PeernodeError.
 
-    The machine's clock stands in if there is no daemon, or one older than 0.5.
+    The machine's clock stands in if there is no daemon.
     """
 
     def __init__(self, node: Client | None) -> None:
@@ -26,8 +26,8 @@ class ClusterClock:
 
     def now_ms(self) -> int:
         if boot_time_s() >= self._read_s + REFRESH_S:
-            time_ms = self._node.info().get("time_ms") if self._node else None
-            self._read_ms, self._read_s = time_ms or time.time_ns() // 10**6, boot_time_s()
+            self._read_ms = self._node.info()["time_ms"] if self._node else time.time_ns() // 10**6
+            self._read_s = boot_time_s()
         return self._read_ms + int((boot_time_s() - self._read_s) * 1000)
 
     def from_local(self, local_ms: int) -> int:

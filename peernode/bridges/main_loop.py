@@ -295,13 +295,7 @@ class Bridge:
         sent, sent_s = self._heartbeat
         if problems == sent and time.monotonic() < sent_s + self._refresh_s:
             return
-        try:
-            self.node.call(
-                "bridge.heartbeat", name=shortened(self._command), pid=os.getpid(), problems=problems
-            )
-        except PeernodeError as error:
-            if error.code != "unknown_method":  # a daemon of version 0.2 or earlier
-                raise
+        self.node.call("bridge.heartbeat", name=shortened(self._command), pid=os.getpid(), problems=problems)
         self._heartbeat = problems, time.monotonic()
 
     def has_keyspace(self, policy: str, *, is_partial: bool = False) -> bool:

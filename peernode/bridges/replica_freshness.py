@@ -30,9 +30,7 @@ def becomes_current(node: Client) -> bool:
 
     A single check would fail too often, because every write in transit leaves the daemon behind for a moment.
     """
-    return not _await_none(
-        lambda: node.status().get("completeness", "current") != "current" or is_catching_up(node)
-    )
+    return not _await_none(lambda: node.status()["completeness"] != "current" or is_catching_up(node))
 
 
 def sync_status_of(node: Client) -> SyncStatus:
@@ -83,7 +81,7 @@ def is_catching_up(node: Client) -> bool:
 
 def is_half_synced(node: Client, keyspace: str) -> bool:
     """Whether the daemon has received only part of a sync of the keyspace. Every reader of the keyspace may ask."""
-    return bool(node.keyspace(keyspace).get("half_synced"))
+    return node.keyspace(keyspace)["half_synced"]
 
 
 def is_behind(node: Client, *, allows_lag: bool = False) -> bool:
@@ -93,7 +91,7 @@ def is_behind(node: Client, *, allows_lag: bool = False) -> bool:
     momentary lag of a busy cluster. The user of a receive-only directory need not be allowed to ask.
     """
     try:
-        return node.status().get("completeness") in ("filling", "copied", "behind") or (
+        return node.status()["completeness"] in ("filling", "copied", "behind") or (
             not allows_lag and is_catching_up(node)
         )
     except NotAllowed:
@@ -138,9 +136,7 @@ def keys_only_here(node: Client, keyspace: str) -> int:
         page: dict[str, Any] = {"next": None}
         while True:
             page = node.call("sync.keys", keyspace=keyspace, after=page["next"])
-            lacking = (
-                item for item in page["items"] if not item.get("holders") and item["state"] != "synced"
-            )
+            lacking = (item for item in page["items"] if not item["holders"] and item["state"] != "synced")
             yield from ((item["key"], item["version"]) for item in lacking)
             if page["next"] is None:
                 return

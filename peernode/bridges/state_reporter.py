@@ -36,10 +36,7 @@ class StateReporter:
         self.asked_s = -math.inf
         """When the daemon last asked for this command's unsent changes."""
         self.connections = 0
-        """A counter that rises whenever the daemon may have lost this command's registration, as after a restart.
-
-        With a daemon older than version 0.6, it rises at each `bridge.state` call.
-        """
+        """A counter that rises whenever the daemon may have lost this command's registration, as after a restart."""
         self.daemon_stops_at_s = math.inf
         """When the daemon ends its wait for failover writers, in `time.monotonic`. It is finite during a stop."""
         self._lost_paths: list[str] = []
@@ -77,15 +74,9 @@ class StateReporter:
         with suppress(PeernodeError):  # `send` tries again
             self._send_lost()
 
-    def report_until_seen(self, problem: str) -> bool:
-        """Have `health` show a past loss until it is acknowledged. Return False if the daemon is too old for that."""
-        try:
-            self._node.call("bridge.lost", bridge=self._identity, path="", text=problem)
-        except PeernodeError as error:
-            if error.code != "unknown_method":
-                raise
-            return False
-        return True
+    def report_until_seen(self, problem: str) -> None:
+        """Have `health` show a past loss until it is acknowledged. Raises PeernodeError."""
+        self._node.call("bridge.lost", bridge=self._identity, path="", text=problem)
 
     @contextmanager
     def answering(self, find_unsent: Callable[[], str]) -> Iterator[None]:
@@ -122,22 +113,12 @@ class StateReporter:
 
     def _send_lost(self) -> None:
         while self._lost_paths:
-            self._call_if_supported("bridge.lost", path=self._lost_paths[0])
+            self._node.call("bridge.lost", bridge=self._identity, path=self._lost_paths[0])
             del self._lost_paths[0]
 
     def _call(self, **state: object) -> int | None:
-        response = self._call_if_supported("bridge.state", **state)
+        response: dict[str, int | None] = self._node.call("bridge.state", bridge=self._identity, **state)
         self.connections += not response.get("is_known")
         stop_in_ms = response.get("stop_in_ms")
         self.daemon_stops_at_s = math.inf if stop_in_ms is None else time.monotonic() + stop_in_ms / 1000
         return response.get("question")
-
-    def _call_if_supported(self, method: str, **params: object) -> dict[str, int | None]:
-        """Call a method on behalf of this command. The response is empty if the daemon is too old to have it."""
-        try:
-            response: dict[str, int | None] = self._node.call(method, bridge=self._identity, **params)
-        except PeernodeError as error:
-            if error.code != "unknown_method":
-                raise
-            return {}
-        return response

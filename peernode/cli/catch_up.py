@@ -25,13 +25,12 @@ OVERHEAD_S = 15.0
 def catch_up(node: Client, output: Output, sharded: Sequence[str] | None) -> CaughtUp:
     """Wait for as long as writes keep arriving, and return what is missing in the end.
 
-    `sharded` names the sharded keyspaces to include, or is None for all. An older daemon cannot wait.
+    `sharded` names the sharded keyspaces to include, or is None for all.
     """
-    result: CaughtUp = {"token": "", "unreachable": [], "missing": [], "has_progress": False}
     wait_ms = FIRST_WAIT_MS
     until_s = time.monotonic() + PATIENCE_S
     shown = ""
-    while "sync.wait" in node.info()["methods"]:
+    while True:
         with Channel(node.path, timeout_s=node.timeout_s + OVERHEAD_S + wait_ms / 1000) as channel:
             result = channel.call(
                 RpcRequest[CaughtUp]("sync.wait", {"keyspaces": sharded, "timeout_ms": wait_ms})
@@ -40,10 +39,9 @@ def catch_up(node: Client, output: Output, sharded: Sequence[str] | None) -> Cau
         if result["has_progress"]:
             wait_ms, until_s = min(2 * wait_ms, WAIT_MS_MAX), time.monotonic() + PATIENCE_S
         if not awaited or time.monotonic() >= until_s:
-            break
+            return result
         if (text := describe(awaited)) != shown and not output.is_json:
             output.notice(f"waiting: {one_line(shown := text)}")
-    return result
 
 
 def require_all(result: CaughtUp, hint: str) -> None:

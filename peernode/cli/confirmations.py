@@ -10,7 +10,6 @@ import click
 
 from ..client import Client, PeernodeError
 from ..client.errors import NotAllowed
-from ..text import legacy
 from ..text.terminal import one_line
 from .global_options import Context
 from .leaf_list import all_leaves
@@ -53,14 +52,5 @@ def confirmation_wait_ms(context: Context) -> int:
 
 
 def call_confirmed(context: Context, node: Client, method: str, **params: object) -> dict[str, Any]:
-    """Call a method with `wait_ms`. If an older daemon rejects that parameter, call it without, and warn."""
-    try:
-        return dict(node.call(method, **params, wait_ms=confirmation_wait_ms(context)))
-    except PeernodeError as error:
-        if not legacy.rejects_parameter(error.code, error.message, "wait_ms"):
-            raise
-    response = dict(node.call(method, **params))
-    context.note(
-        "warning: this node's version does not check that the other members have received the change"
-    )
-    return response
+    """Call a method that waits until the other members have confirmed its change."""
+    return dict(node.call(method, **params, wait_ms=confirmation_wait_ms(context)))

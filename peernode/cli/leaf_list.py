@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import NamedTuple
 
-from ..client import Client, PeernodeError
+from ..client import Client
 from ..text.leaves import Leaf, MemberProblems
 from ..text.terminal import elide
 from .output import format_age
@@ -21,8 +21,7 @@ an email header.
 class Patience(NamedTuple):
     """The values of --problems and --away: for how long a site may have a problem, and for how long it may be away.
 
-    Without `away_ms`, an absence is a problem like any other. That is also so with a daemon of version 0.6, whose
-    rows have only `problem_ms`.
+    Without `away_ms`, an absence is a problem like any other.
     """
 
     problem_ms: int
@@ -30,13 +29,13 @@ class Patience(NamedTuple):
 
     def is_absent(self, site: Leaf | MemberProblems) -> bool:
         """Return whether the site is away, and that has its own limit."""
-        return self.away_ms is not None and site.get("absence_ms", 0) > 0
+        return self.away_ms is not None and site["absence_ms"] > 0
 
     def counted_ms(self, site: Leaf | MemberProblems) -> int:
         """Return the duration that is compared with a limit."""
         if self.away_ms is None:
             return site["problem_ms"]
-        return site.get("absence_ms") or site.get("other_problem_ms", site["problem_ms"])
+        return site["absence_ms"] or site["other_problem_ms"]
 
     def is_exceeded(self, site: Leaf | MemberProblems) -> bool:
         limit_ms = self.away_ms if self.away_ms is not None and self.is_absent(site) else self.problem_ms
@@ -46,29 +45,17 @@ class Patience(NamedTuple):
 def all_leaves(node: Client, *, with_expected: bool = False) -> Iterator[Leaf]:
     """Yield all leaves that the daemon knows, fetching them page by page.
 
-    With `with_expected`, also yield a row for each site that should send a database but has no leaf, if the daemon
-    supports that.
+    With `with_expected`, also yield a row for each site that should send a database but has no leaf.
     """
-    is_asked = with_expected and "members.problems" in node.call("api.info")["methods"]
     after: str | None = ""
     while after is not None:
-        page = node.call("leaf.list", after=after, **({"expected": True} if is_asked else {}))
+        page = node.call("leaf.list", after=after, expected=with_expected)
         yield from page["items"]
         after = page["next"]
 
 
 def member_problems(node: Client) -> list[MemberProblems]:
-    """Return each member's problems. Raises PeernodeError if the daemon is older than version 0.6."""
-    try:
-        members: list[MemberProblems] = node.call("members.problems")
-    except PeernodeError as error:
-        if error.code != "unknown_method":
-            raise
-        raise PeernodeError(
-            "--problems needs a daemon of version 0.6 or later",
-            code=error.code,
-            hint="restart the daemon with this version, or use --away",
-        ) from None
+    members: list[MemberProblems] = node.call("members.problems")
     return members
 
 

@@ -158,5 +158,5 @@ def format_age(ms: int) -> str:
 
 def profile_text(node: Member | Status) -> str:
     """Describe a node's network profile, or return "" for the default one."""
-    dead_after_ms = node.get("dead_after_ms")
+    dead_after_ms = node["dead_after_ms"]
     return f"{node['network']}, dead after {dead_after_ms / 1000:g} s" if dead_after_ms else ""

@@ -231,6 +231,6 @@ def _as_member(leaf: Leaf) -> MemberProblems:
         "last_seen_ms": leaf["last_contact_ms"],
         "site_problems": leaf["site_problems"],
         "problem_ms": leaf["problem_ms"],
-        "absence_ms": leaf.get("absence_ms", 0),
-        "other_problem_ms": leaf.get("other_problem_ms", leaf["problem_ms"]),
+        "absence_ms": leaf["absence_ms"],
+        "other_problem_ms": leaf["other_problem_ms"],
     }

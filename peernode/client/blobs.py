@@ -104,10 +104,6 @@ class Blobs:
             return str(self._calls.call("blob.check")["reason"])
         except NotAllowed as error:
             return error.message
-        except PeernodeError as error:
-            if error.code != "unknown_method":
-                raise
-            return "the daemon runs a release without blobs"
 
     @contextmanager
     def upload(self, size: int, *, acks: int | None = None, offers: bool | None = None) -> Iterator[Upload]:

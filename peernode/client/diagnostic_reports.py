@@ -12,7 +12,6 @@ from typing import TYPE_CHECKING, Any
 
 from ..method_table import REPORT_TOPIC
 from .calls.requests import server_timeout_ms
-from .errors import PeernodeError
 
 if TYPE_CHECKING:
     from .answers import Member
@@ -31,7 +30,6 @@ def collect_replies(node: Client, about: str, **params: object) -> list[tuple[Me
     """Like `collect_reports`, but return each whole reply, which has the report under the key `about`."""
     replies = {}
     for reply in node.request(REPORT_TOPIC, json.dumps({"about": about, **params})):
-        # On older nodes any client may reply on this topic, so replies may be malformed.
         with suppress(ValueError, TypeError, KeyError):
             if about in (payload := json.loads(reply.data or b"")):
                 replies[payload["id"]] = payload
@@ -42,14 +40,9 @@ def watch_reports(node: Client, ask: Sequence[str]) -> list[tuple[Member, Any]]:
     """Return each member with its `figures` report, without causing traffic for each call on metered links.
 
     A metered member gets an older report, unless `ask` names it. Each report has `age_ms`, which is None if the
-    report is new. A daemon of version 0.4 or earlier asks all members, as `collect_reports` does.
+    report is new.
     """
-    try:
-        response = node.call("members.reports", ask=list(ask), timeout_ms=server_timeout_ms(node.timeout_s))
-    except PeernodeError as error:
-        if error.code != "unknown_method":  # a daemon of version 0.4 or earlier
-            raise
-        return collect_reports(node, "figures")
+    response = node.call("members.reports", ask=list(ask), timeout_ms=server_timeout_ms(node.timeout_s))
     reports = {}
     for reply in response["replies"]:
         with suppress(ValueError, TypeError, KeyError):
@@ -65,7 +58,5 @@ def _by_member(node: Client, reports: dict[str, Any]) -> list[tuple[Member, Any]
 def missing_report_reason(member: Member) -> str:
     """Return a message that gives the likely reason why `member` sent no report."""
     if member["state"] == "alive":
-        return (
-            f"{member['name']} does not answer: it may be busy, or its version may not support this request"
-        )
+        return f"{member['name']} does not answer: it may be busy"
     return f"{member['name']} is {member['state']}: {member['why']}"

@@ -2,7 +2,7 @@
 
 A writer reports through `bridge.state` that it has unsent changes, from before it starts its application until it has
 released the writer lock. While the node is stopping, the response says how long the node still waits for that. No
-`sql keep` then becomes the writer. One of version 0.6 or earlier never reports such changes, so it delays no stop.
+`sql keep` then becomes the writer.
 
 A writer also needs a majority of the voters to send its commits. A voter that stops therefore tells the other members
 through a bulk request. If it would end that majority, they treat its stop like their own, and it waits for them.
@@ -120,8 +120,8 @@ def ms_until(deadline_s: float) -> int:
 async def wait_for_other_writers(runtime: Runtime, deadline_s: float) -> None:
     """As a voter that is stopping, wait for the writers on other members whose majority would end with this node.
 
-    Every member is told, because a standby could otherwise take over. One that is too old or too slow to answer is
-    not waited for.
+    Every member is told, because a standby could otherwise take over. One that is too slow to answer is not
+    waited for.
     """
     node = runtime.node
     voters = {voter.node for keyspace in node.keyspaces() for voter in node.voters(keyspace.id)}

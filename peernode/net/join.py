@@ -48,7 +48,6 @@ from peernode.protocol.versions import PROTOCOL_MAX
 from peernode.protocol.wire.frames import FrameDecoder, FrameKind, frame
 
 from ..limits import JOIN_ATTEMPT_S
-from ..text import legacy
 from .address import STREAM_ERRORS, DialError, connect
 from .lingering_close import lingering_close
 from .tls import joiner_context
@@ -168,8 +167,7 @@ async def _request_chains(
 
 def has_judged_ticket(denial: JoinDenied) -> bool:
     """Return whether the refusing member knows the ticket, so that asking another member is pointless."""
-    lacks_ticket = legacy.lacks_ticket(denial.message) if denial.lacks_ticket is None else denial.lacks_ticket
-    return denial.code == "not_allowed" and not lacks_ticket
+    return denial.code == "not_allowed" and not denial.lacks_ticket
 
 
 RedeemHandler = Callable[[JoinRequest, bytes], Awaitable[JoinGranted | RequestError]]

@@ -21,7 +21,7 @@ from .tls_stream import TlsStream
 
 ALPN = "peernode/1"
 LEAF_ALPN = "peernode-leaf/1"
-"""The ALPN protocol that a leaf offers in its TLS handshake. Members before version 0.5 do not select it."""
+"""The ALPN protocol that a leaf offers in its TLS handshake."""
 
 
 class TlsContexts:

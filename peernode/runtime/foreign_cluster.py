@@ -36,7 +36,7 @@ SAME_SECRET_REMEDY = (
 class HandshakeAborted(ProtocolViolation):
     """A peer that speaks this protocol ended the TLS handshake after this node had sent its certificate.
 
-    `is_explicit` means that it reported an unknown certificate authority. Versions before 0.3 only disconnect, as a
+    `is_explicit` means that it reported an unknown certificate authority. Otherwise it has only disconnected, as a
     member of this cluster also does after a timeout.
     """
 

@@ -101,13 +101,14 @@ def leaf_remarks(leaf: Leaf) -> list[str]:
 
     A problem that only repeats the leaf's state is left out. The remarks can quote the leaf, so they are untrusted.
     """
-    if leaf.get("replaced"):
+    if leaf["replaced"]:
         return ["replaced"]
     bridges = [
         f"{bridge['command']} {bridge['place']}: "
         f"{bridge['state'] if bridge['equal'] is None else EQUALITY[bridge['equal']]}"
         for bridge in leaf["bridges"]
     ]
-    problems = leaf.get("site_problems", [CLONED] * leaf["cloned"] + leaf["problems"])  # 0.5 lacks the field
-    remarks = [problem for problem in problems if problem not in (leaf_state(leaf), *bridges)] + bridges
+    remarks = [
+        problem for problem in leaf["site_problems"] if problem not in (leaf_state(leaf), *bridges)
+    ] + bridges
     return remarks + ["and more"] * leaf["truncated"]

@@ -11,11 +11,8 @@ LASTING_MINUTES = 10
 
 
 def site_warning(leaves: Iterable[Leaf]) -> str:
-    """Return the `health` warning about sites with lasting problems, or "" if there are none.
-
-    The rows of a member before 0.6 have no `problem_ms`.
-    """
-    count = sum(leaf.get("problem_ms", 0) >= 60_000 * LASTING_MINUTES for leaf in leaves)
+    """Return the `health` warning about sites with lasting problems, or "" if there are none."""
+    count = sum(leaf["problem_ms"] >= 60_000 * LASTING_MINUTES for leaf in leaves)
     if not count:
         return ""
     return (

@@ -10,7 +10,9 @@ from peernode.bridge_reports import confirm_directories
 from peernode.frontends.redis.commands.table import COMMANDS
 from peernode.frontends.redis.dispatch import REMOVING_COMMANDS
 from peernode.net.address import DialError
+from peernode.net.join import has_judged_ticket
 from peernode.protocol.core.effects import Dial, DialOutcome
+from peernode.protocol.identity.tickets import JoinDenied
 from peernode.protocol.recovery.first_sync import FIRST_SYNC_PENDING, JUST_STARTED
 from peernode.runtime.outbound import HandshakeTimeout, _classify_error
 
@@ -44,10 +46,15 @@ def test_keyspace_show_says_that_the_node_has_just_started(error, is_flagged):
 
 
 def test_bridge_that_does_not_reply_is_flagged():
-    """Only a bridge that should have replied gets `no_response`."""
-    group = [{"node": "a", "place": "/srv", "responds": True}, {"node": "b", "place": "/srv"}]
-    current, _ = confirm_directories(group, [])
-    assert [it.get("no_response") for it in current] == [True, None]
+    """A bridge that has a report and sends no reply gets `no_response`."""
+    current, _ = confirm_directories([{"node": "a", "place": "/srv"}], [])
+    assert [it.get("no_response") for it in current] == [True]
+
+
+@pytest.mark.parametrize(("message", "lacks_ticket"), [("any other words", True), ("no such ticket", False)])
+def test_a_refusal_to_join_is_read_by_its_field(message, lacks_ticket):
+    """A joiner asks another member only if the refusing one lacks the ticket."""
+    assert has_judged_ticket(JoinDenied("not_allowed", message, lacks_ticket)) != lacks_ticket
 
 
 def test_removing_commands_exist_and_write():

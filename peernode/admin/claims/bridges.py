@@ -43,7 +43,7 @@ RETURN_S = 15.0
 They may still be restarting, so `health` says that it waits for them, and `members.problems` omits them. One that has
 failed since the member's start is reported as stopped at once.
 """
-TOO_OLD = "it is older than 0.6, and cannot tell whether all its changes are sent; restart it"
+NO_STATE = "it does not report whether all its changes are sent; upgrade and restart it"
 
 
 @dataclass
@@ -221,9 +221,9 @@ async def ask_bridges(
         reasons.append((visible_finding(stopper.login, finding) if stopper else finding)["text"])
     writers = WRITER_HANDOVER.get(api).writers if stopper else []
     warnings = [bridge_prefix(writer.identity.command) + writer.unsent for writer in writers]
-    # A rolling upgrade of the members restarts each daemon before its bridges.
+    # Any client may call `bridge.heartbeat` without `bridge.state`.
     (reasons if api.node.config.is_leaf else warnings).extend(
-        bridge_prefix(bridge.heartbeat.name) + TOO_OLD
+        bridge_prefix(bridge.heartbeat.name) + NO_STATE
         for sink, bridge in BRIDGES.get(api).items()
         if not sink.calls_on_close(BridgeConnection)
     )

@@ -83,6 +83,8 @@ class ProbeRunner:
             "aliases": {},
             "is_here": False,
             "hosts": external_hosts(),
+            "relays": {},
+            "no_relay": not api.node.config.relays,
         }
         peers = [member for member in api.node.members.values() if member.state is not MemberState.LEFT]
         async with trio.open_nursery() as nursery:
@@ -93,7 +95,6 @@ class ProbeRunner:
                 :PROBED_MEMBERS_MAX
             ]:
                 nursery.start_soon(self._probe_dial, member, report)
-        report["no_relay"] = not api.node.config.relays
         report["relays"] = {
             node_text(node): list(map(node_text, api.node.relays_to(api.node.members[node])))
             for node in api.node.indirect_peers

@@ -54,7 +54,7 @@ class HealthReport(msgspec.Struct):
     """The part of a member's report that has its problems."""
 
     figures: Figures
-    reason_kinds: list[FindingKind] | None = None
+    reason_kinds: list[FindingKind]
 
 
 class MemberMonitor:

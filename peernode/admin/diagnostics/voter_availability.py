@@ -1,8 +1,7 @@
 """Determines which voters can currently vote, for `health`, `doctor` and the metrics.
 
 A live voter may still be unable to vote, and only that node can detect this. Each node therefore checks itself and
-publishes the result in its member record. Nodes of version 0.2 and earlier do not, and are assumed to be able to
-vote while they are alive.
+publishes the result in its member record.
 """
 
 from __future__ import annotations

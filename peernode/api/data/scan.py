@@ -21,7 +21,7 @@ from ..staleness import defer_until_measured, local_lag
 from .kv import ListedKey, listed_key_view
 
 
-class KvScan(Params, frozen=True, omit_defaults=True):  # an older replica rejects unknown parameters
+class KvScan(Params, frozen=True):
     """Parameters of `kv.scan`.
 
     `skip_damaged` omits corrupt entries and lists their keys separately; by default a corrupt entry is an error.

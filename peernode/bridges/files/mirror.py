@@ -644,7 +644,7 @@ class DirectoryMirror:
             "max_file_size": self._directory.file_bytes_max,
             "scanning": watcher.needs_full_scan,
             **({"watch_error": self._watch_error} if self._watch_error else {}),
-            "responds": True,
+            "responds": True,  # version 1.0 ignores the replies of a bridge without this
             "paused": self._root.pause_reason or None,
             **path_fields(state_db.conflicts, blocked | self._suspended),
             "saved_in": str(self._saved.path) if self._saved.path.exists() else None,

@@ -55,7 +55,7 @@ def local_change_fields(
     """Return the fields of a report that list the local changes which are never sent.
 
     These are all changes in a receive-only directory, and a leaf's changes to the members' ignore files. They also
-    alter the checksum `total`, because the `files status` of version 0.3 compares only that.
+    alter the checksum `total`, so that a comparison of checksums alone shows the difference.
     """
     paths = sorted(
         path

@@ -47,11 +47,6 @@ LEASE_S, RENEW_S = 10, 2.0
 HOLDER = os.urandom(8).hex()
 """Identifies this process in the lease, so that it can reconnect without waiting for its own lease to expire."""
 ALREADY_REPLICATING = "another peernode process is already replicating this database"
-LEFT_IN_POOL = (
-    f"{ALREADY_REPLICATING}. If none runs, version 0.2 has left its lock in the connection pool, "
-    "and foreign keys switched off:"
-    " run RECONNECT in the console of PgBouncer"
-)
 
 
 class MissingPrivilege(PeernodeError):
@@ -176,7 +171,7 @@ class PostgresSession:
         """
         with self._transaction():
             if not self._execute(f"SELECT pg_try_advisory_xact_lock({ADVISORY_LOCK_KEY})")[0][0]:
-                raise psycopg.OperationalError(LEFT_IN_POOL)
+                raise psycopg.OperationalError(ALREADY_REPLICATING)
             if not self._has_lease_table():
                 self._execute("CREATE TABLE _pn_lease (holder text PRIMARY KEY, expires timestamptz)")
             self._check_lease()

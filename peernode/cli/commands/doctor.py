@@ -19,7 +19,7 @@ from ...net.advertise_hint import private_address_hint
 from ...responses import NodeFinding, ProbeReport
 from ..global_options import Context, client_command
 from ..output import EXIT_DEGRADED, one_line
-from ..topology import MemberReports, Topology, TopologyView, describe, dial_failure_kind, make_finding
+from ..topology import MemberReports, Topology, TopologyView, describe, make_finding
 
 CHECKS = {
     "members": "all members are alive",
@@ -113,10 +113,17 @@ def probe_members(node: Client) -> MemberReports:
         make_finding("disk", local["name"], reason, "free some disk space")
         for reason in node.health()["reasons"]
     ]
-    return [
-        (local, ProbeReport(concerns=disk_findings, dials={}, is_here=True, hosts=[])),
-        *((member, None) for member in others),
-    ]
+    report = ProbeReport(
+        concerns=disk_findings,
+        dials={},
+        dial_failures={},
+        aliases={},
+        is_here=True,
+        hosts=[],
+        relays={},
+        no_relay=False,
+    )
+    return [(local, report), *((member, None) for member in others)]
 
 
 def merge_findings(reports: MemberReports) -> list[Finding]:
@@ -225,8 +232,8 @@ def failed_dials(
     failed = {name: error for name, error in errors.items() if error and name not in slow}
     if not failed:
         return None
-    kinds = {dial_failure_kind(report, member["id"]) for name, report in answers if name in failed} - {None}
-    relayed = {name for name, report in answers if member["id"] in report.get("relays", ())}
+    kinds = {report["dial_failures"].get(member["id"]) for name, report in answers if name in failed} - {None}
+    relayed = {name for name, report in answers if member["id"] in report["relays"]}
     is_working = own_report is not None and member["state"] == "alive"
     return FailedDials(
         reason=f"{next(iter(failed.values()))} (tried by {', '.join(failed)})",
@@ -265,7 +272,7 @@ def firewall_finding(member: Member, own_report: ProbeReport | None, reason: str
 
 def is_mapped(member: Member, own_report: ProbeReport | None) -> bool:
     """Return whether a running member is reached at an address that its machine does not have, as behind NAT."""
-    return own_report is not None and (not own_report["is_here"] or bool(member.get("aliases")))
+    return own_report is not None and (not own_report["is_here"] or bool(member["aliases"]))
 
 
 def mapping_finding(member: Member, own_report: ProbeReport | None, reason: str) -> NodeFinding:
@@ -292,7 +299,7 @@ def alias_findings(reports: MemberReports) -> Iterator[NodeFinding]:
         aliases = {
             dialler["name"]: alias
             for dialler, report in reports
-            if report and (alias := report.get("aliases", {}).get(member["id"]))
+            if report and (alias := report["aliases"].get(member["id"]))
             if is_private(host_of(address)) and not is_private(host_of(alias))
         }
         if aliases:

@@ -225,7 +225,7 @@ def verify(context: Context, folder: Path, keyspace: str | None, subdirectory: s
     with context.connect() as node:
         name = own_name(node)
         history = find_history(root) or archive_path(root)
-        report = own_report(node, root)  # a bridge of version 0.3 saves no settings
+        report = own_report(node, root)  # stands in for settings that this user cannot read
         settings = read_settings(history) or DirectorySettings(
             report.get("keyspace", ""), report.get("max_file_size", SYNCED_FILE_BYTES_MAX), math.inf, False
         )
@@ -333,10 +333,8 @@ class FilesGroup(CommandGroup):
         words = (
             word for previous, word in zip(["", *args], args, strict=False) if previous not in takes_value
         )
-        first, second, *_ = *(word for word in words if word == "--" or not word.startswith("-")), None, None
-        # These subcommands need an argument, and version 0.3 took their names for directories.
-        is_directory = first in ("history", "recover") and second in (None, "--") and Path(first).is_dir()
-        if first is not None and first in self.commands and not is_directory:
+        first = next((word for word in words if word == "--" or not word.startswith("-")), None)
+        if first is not None and first in self.commands:
             index = args.index(first)
             args = [first, *args[:index], *args[index + 1 :]]
         elif first is not None:

@@ -170,7 +170,7 @@ def look_up_shard_count(context: Context, name: str | None) -> int:
 
 
 def shard_count(keyspace: Keyspace) -> int:
-    placement = keyspace.get("placement")  # older daemons lack the field
+    placement = keyspace["placement"]
     return placement["shards"] if placement else 1
 
 
@@ -355,31 +355,27 @@ def export_keys(
 
 def may_read_all(node: Client) -> bool:
     """Return whether the client may list all keyspaces and check the store, which a user needs a grant for."""
-    if "auth.whoami" not in node.info()["methods"]:
-        return True
     identity = node.call("auth.whoami")
     return identity["user"] == "default" or any(grant["scope"] == "all-keys" for grant in identity["grants"])
 
 
 def store_info(node: Client) -> StoreInfo:
-    info: StoreInfo = node.call("store.info" if "store.info" in node.info()["methods"] else "node.status")
+    info: StoreInfo = node.call("store.info")
     return info
 
 
 def check_store(node: Client, sharded: Sequence[str], *, is_fresh: bool, is_partial: bool = False) -> None:
     """Have the daemon check its database, and raise PeernodeError if a scan might miss keys.
 
-    The members that serve the `sharded` keyspaces check theirs too. Does nothing if the daemon is too old to support
-    `store.check`.
+    The members that serve the `sharded` keyspaces check theirs too.
     """
-    if "store.check" in node.info()["methods"]:
-        timeout_s = node.timeout_s + store_info(node)["disk_bytes"] / CHECKED_BYTES_PER_S
-        params: dict[str, object] = {"fresh": is_fresh}
-        if sharded:
-            params |= {"keyspaces": sharded, "partial": is_partial or None}
-            timeout_s += SHARD_CHECK_TIMEOUT_S
-        with Channel(node.path, timeout_s=timeout_s) as channel:
-            channel.call(RpcRequest("store.check", params))
+    timeout_s = node.timeout_s + store_info(node)["disk_bytes"] / CHECKED_BYTES_PER_S
+    params: dict[str, object] = {"fresh": is_fresh}
+    if sharded:
+        params |= {"keyspaces": sharded, "partial": is_partial or None}
+        timeout_s += SHARD_CHECK_TIMEOUT_S
+    with Channel(node.path, timeout_s=timeout_s) as channel:
+        channel.call(RpcRequest("store.check", params))
 
 
 def recheck_shards(node: Client, sharded: Sequence[str], *, is_partial: bool = False) -> None:

@@ -120,14 +120,12 @@ def leave(context: Context, force: bool, cancel: bool) -> None:
         is_only_hub = not cancel and is_needed_by_sites(node.members())
         if cancel:
             node.call("cluster.leave", cancel=True)
-        elif (replicas := node.call("node.status").get("shard_replicas")) is not None:
-            if replicas and not context.output.is_json:
+        else:
+            if (replicas := node.status()["shard_replicas"]) and not context.output.is_json:
                 context.output.notice(f"shard replicas to hand off first: {replicas}")
             if not context.has_timeout:
                 node.timeout_s = HANDOFF_TIMEOUT_S
             node.call("cluster.leave", force=force or None, wait=True)
-        else:  # a daemon from before version 0.4 cannot wait
-            node.call("cluster.leave", force=force or None)
     if context.output.is_json:
         context.output.document({"leaving": not cancel})
     else:
@@ -142,9 +140,9 @@ def leave(context: Context, force: bool, cancel: bool) -> None:
 def is_needed_by_sites(members: Sequence[Mapping[str, Any]]) -> bool:
     """Return whether the first member is a hub, other members are behind NAT, and no other hub is alive."""
     own, *others = members
-    has_sites = any(other.get("behind_nat") and other["state"] != "left" for other in others)
-    has_other_hub = any(not other.get("behind_nat") and other["state"] == "alive" for other in others)
-    return has_sites and not has_other_hub and not own.get("behind_nat")
+    has_sites = any(other["behind_nat"] and other["state"] != "left" for other in others)
+    has_other_hub = any(not other["behind_nat"] and other["state"] == "alive" for other in others)
+    return has_sites and not has_other_hub and not own["behind_nat"]
 
 
 @client_command("forget")
@@ -365,7 +363,7 @@ def member_row(member: Member, now_ms: int) -> tuple[object, ...]:
     name = member["name"]
     state = member["state"]
     address = member["address"]
-    notes = ["witness"] * ("witness" in member["roles"]) + ["behind NAT"] * member.get("behind_nat", False)
+    notes = ["witness"] * ("witness" in member["roles"]) + ["behind NAT"] * member["behind_nat"]
     reason = "; ".join(filter(None, (*notes, profile_text(member), member["why"])))
     return (name, state, since, address, member["id"][:8], rtt, tags_text(member), reason)
 

@@ -159,7 +159,9 @@ def report_totals(output: Output, results: MemberResults) -> int:
             f"not asked, because they are away and last had other tags: {', '.join(results.unasked)}"
         )
     if not output.is_json and (unchecked := [result.member for result in results if result.unchecked]):
-        output.notice(f"selected by their last known tags, which 0.5 cannot confirm: {', '.join(unchecked)}")
+        output.notice(
+            f"selected by their last known tags, which they have not confirmed: {', '.join(unchecked)}"
+        )
     counts = Counter(result.status for result in results)
     if counts["ok"] < len(results) and not output.is_json:
         output.notice(", ".join(f"{count} {status.replace('_', ' ')}" for status, count in counts.items()))

@@ -71,22 +71,22 @@ def status(context: Context, of_all: bool) -> None:
         "id": info["id"],
         "state": info["state"],
         **leaf_fields(info.get("leaf")),
-        "not ready": info.get("first_sync", ""),
-        "data": "" if (data := info.get("completeness", "current")) == "current" else data,
+        "not ready": info["first_sync"],
+        "data": "" if info["completeness"] == "current" else info["completeness"],
         "address": info["address"],
         "network": profile_text(info),
         "members": members,
         "seeds": seeds,
         "keys": key_count_text(info),
         "shards": f"{info['shard_replicas']} replicas, {info['shard_keys']} keys"
-        if info.get("shard_replicas")
+        if info["shard_replicas"]
         else "",
         "digest": info["digest"],
-        "tombstones": info.get("markers") or "",
-        "resurrected": info.get("written_anew") or "",
+        "tombstones": info["markers"] or "",
+        "resurrected": info["written_anew"] or "",
         "store": f"{info['store']}, {info['disk_bytes'] >> 20} MiB, {info['used_bytes'] >> 20} MiB in use",
-        "memory": memory_text(info.get("memory_bytes"), info.get("memory_target_bytes")),
-        "disk sync": f"{info['sync_ms']:.1f} ms" if info.get("sync_ms") else "",
+        "memory": memory_text(info["memory_bytes"], info["memory_target_bytes"]),
+        "disk sync": f"{info['sync_ms']:.1f} ms" if info["sync_ms"] else "",
         "cluster": info["cluster_id"],
         "up": format_age(info["uptime_ms"]),
         "clock": clock_text(info["clock"]),
@@ -112,9 +112,9 @@ def leaf_fields(leaf: LeafStatus | None) -> dict[str, str]:
     }
 
 
-def memory_text(used_bytes: int | None, target_bytes: int | None) -> str:
+def memory_text(used_bytes: int | None, target_bytes: int) -> str:
     used = f"{used_bytes >> 20} MiB, " if used_bytes else ""
-    return f"{used}target {target_bytes >> 20} MiB" if target_bytes else ""
+    return f"{used}target {target_bytes >> 20} MiB"
 
 
 def clock_text(clock: Clock) -> str:
@@ -239,11 +239,6 @@ def ok_to_stop(context: Context, wait: int | None) -> int:
 
 def check_stop(context: Context) -> OkToStop:
     with context.connect() as node:
-        if "node.ok_to_stop" not in node.info()["methods"]:
-            raise PeernodeError(
-                "the daemon is older than 0.4, and cannot tell whether it may be stopped",
-                hint="wait for `peernode health` and for `in_sync` in `peernode sync status --json` instead",
-            )
         node.timeout_s = context.timeout_s if context.has_timeout else CHECK_TIMEOUT_S
         report: OkToStop = node.call("node.ok_to_stop")
     return report

@@ -33,7 +33,7 @@ def note_omitted_leaves(node: Client, note: Callable[[str], None], command: str)
 
     On a leaf, the note says that `--all` shows only that node.
     """
-    with suppress(PeernodeError):  # an old daemon or a witness has no list of leaves
+    with suppress(PeernodeError):  # a witness has no list of leaves
         if "leaf" in node.status():
             note("--all shows only this node, because it is a leaf; run the command on a member")
         elif node.call("leaf.list", limit=1)["items"]:
@@ -72,8 +72,8 @@ def cells_of(row: Row) -> tuple[object, ...]:
 
 
 def key_count_text(figures: Mapping[str, Any]) -> str:
-    """Return the number of users' keys on a node. One that is older than 0.4 reports only `keys`."""
-    count = figures.get("user_keys", figures["keys"])
+    """Return the number of users' keys on a node."""
+    count = figures["user_keys"]
     return "-" if count is None else str(count)
 
 

@@ -61,13 +61,10 @@ def status(context: Context, of_keys: bool, prefix: str, keyspace: str | None) -
         show_keys(context, encoded(prefix), keyspace)
         return
     with context.connect() as node:
-        if "bridge.state" in node.info()["methods"]:
-            node.timeout_s += 0 if context.has_timeout else 2 * BRIDGE_ANSWER_S  # the member is asked next
-            report: SyncStatus = node.call("sync.status", bridges=True)
-        else:
-            report = node.sync_status()
-    output, remaining = context.output, report.get("bytes_remaining", 0)
-    is_receiving = bool(remaining or report.get("pending_blobs"))
+        node.timeout_s += 0 if context.has_timeout else 2 * BRIDGE_ANSWER_S  # the member is asked next
+        report: SyncStatus = node.call("sync.status", bridges=True)
+    output, remaining = context.output, report["bytes_remaining"]
+    is_receiving = bool(remaining or report["pending_blobs"])
     if output.form == "json":
         output.document(report)
     elif output.form == "jsonl":
@@ -78,11 +75,11 @@ def status(context: Context, of_keys: bool, prefix: str, keyspace: str | None) -
         rows = peer_rows(
             report["peers"],
             "same writes" if is_receiving else "in sync",
-            is_confirmed=not report.get("reasons"),
+            is_confirmed=not report["reasons"],
         )
         output.table(("NAME", "STATE", "SYNC", "BEHIND", "AHEAD", "LAST SYNC"), rows)
     if not output.is_json:
-        for reason in report.get("reasons", ()):
+        for reason in report["reasons"]:
             print(f"not in sync: {one_line(reason)}")
     if is_receiving and not output.is_json:
         print(f"this node is {receiving_text(report['bytes_done'], remaining)}")

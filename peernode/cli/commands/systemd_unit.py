@@ -94,8 +94,7 @@ KillMode=mixed"""
 """The systemd settings for client commands. SIGTERM goes only to peernode, which then stops its child process.
 
 The unit is only ordered after the daemon's. With `Requires=`, a restart of the daemon would end it, also the one that
-a command of `reply` has asked for. Its type is not `notify`, because a client of version 0.5 reports nothing, and
-because no boot should wait for a client.
+a command of `reply` has asked for. Its type is not `notify`, because no boot should wait for a client.
 """
 STOP_MARGIN_S = 90
 """systemd's default time for stopping. A command gets it in addition to its --stop-timeout or --drain."""
@@ -244,12 +243,11 @@ def uninstall(name: str, parsed: click.Context, form: Output) -> None:
             ) as node:
                 node.call("bridge.dismiss", place=shortened(place))
         except PeernodeError as error:
-            if error.code != "unknown_method":  # a daemon before version 0.6 expects no bridge
-                raise PeernodeError(
-                    f"{name} is removed, but the node may still expect its command: {error.message}",
-                    code=error.code,
-                    hint="when the daemon is running, run as its user: peernode health --seen",
-                ) from None
+            raise PeernodeError(
+                f"{name} is removed, but the node may still expect its command: {error.message}",
+                code=error.code,
+                hint="when the daemon is running, run as its user: peernode health --seen",
+            ) from None
     if form.is_json:
         form.document({"name": f"{name}.service"})
     else:

@@ -13,7 +13,7 @@ from pathlib import Path
 from typing import Literal
 
 from ...text.file_names import find_mistake, path_variable
-from ..errors import NotAllowed, PeernodeError, TimedOut
+from ..errors import PeernodeError, TimedOut
 from ..limits import PASSWORD_FILE_BYTES_MAX
 
 LOGIN_METHOD = "auth.login"
@@ -60,14 +60,8 @@ def password_file() -> str | None:
 
 def check_login(response: object) -> None:
     """Raise `PeernodeError` unless `response` reports a successful login."""
-    if not isinstance(response, PeernodeError):
-        return
-    if response.code == "unknown_method":
-        raise NotAllowed(
-            "cannot log in: the daemon runs a release without users",
-            hint=f"upgrade the daemon, or connect without a password and without {PASSWORD_FILE_VARIABLE}",
-        )
-    raise response
+    if isinstance(response, PeernodeError):
+        raise response
 
 
 def login_timeout_error(path: Path, timeout_s: float) -> TimedOut:

@@ -190,10 +190,9 @@ class WatchResumeState:
         params, previous_token = notice.params, self.token or ""
         self.unavailable = params.get("unavailable", [])
         if notice.method != "watch":
-            # The first release sends no token with a resync.
-            self.token, self.has_more = params.get("token", previous_token), True
+            self.token, self.has_more = params["token"], True
             return [Change("resync", b"", None, None, self.token)]
-        midway = params.get("midway", previous_token)  # early releases omit this field
+        midway = params.get("midway", previous_token)  # a batch of one change may lack it
         changes = [
             Change(event["type"], event["key"], event.get("value"), event["version"], midway)
             for event in params["events"]

@@ -24,7 +24,7 @@ async def log_in(stream: TlsStream, password: Password) -> None:
 
 async def confirm_ticket_login(stream: TlsStream) -> None:
     """Check that the member has logged in the user of the client's ticket. Raises `PeernodeError`."""
-    silence = "the member did not accept a user's ticket; it may run a version before 0.3"
+    silence = "the member did not accept a user's ticket"
     check_login(await _call(stream, "auth.whoami", {}, silence))
 
 

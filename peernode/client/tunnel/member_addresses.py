@@ -65,10 +65,11 @@ async def refresh_addresses(credential: Credential, stream: TlsStream) -> None:
         has_changed |= bool(rpc.feed(chunk))
         if revocations_msgid in rpc.responses:
             revocations = rpc.pop_response(revocations_msgid)
-            if not isinstance(revocations, PeernodeError):  # members before version 0.5 lack the method
-                credential.revocations.add(
-                    Revoked(revocation["statement"], revocation["signature"]) for revocation in revocations
-                )
+            if isinstance(revocations, PeernodeError):
+                raise revocations
+            credential.revocations.add(
+                Revoked(revocation["statement"], revocation["signature"]) for revocation in revocations
+            )
         for response in map(rpc.pop_response, list(rpc.responses)):
             if isinstance(response, PeernodeError):
                 raise response
@@ -79,9 +80,7 @@ def addresses_of(members: list[Member]) -> list[str]:
     """Return the members' addresses, the likeliest to answer first, without witnesses and departed members."""
     return [
         address
-        for member in sorted(
-            members, key=lambda member: (member.get("behind_nat", False), member["state"] != "alive")
-        )
+        for member in sorted(members, key=lambda member: (member["behind_nat"], member["state"] != "alive"))
         if member["state"] != "left" and "witness" not in member["roles"]
-        for address in (*member.get("aliases", ()), member["address"])
+        for address in (*member["aliases"], member["address"])
     ]

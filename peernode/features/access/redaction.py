@@ -1,8 +1,8 @@
 """Removes key names and member tags from the responses to a user whose grants do not allow seeing them.
 
 Diagnostics mention keys in passing, but a grant of `--status` does not include any. A finding is therefore replaced
-by its summary unless it is declared public (see diagnostics/findings.py). Reports may come from members of older
-releases, so they are redacted on the node that serves the user.
+by its summary unless it is declared public (see diagnostics/findings.py). The reports of other members are redacted
+on the node that serves the user.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ from peernode.protocol.errors import DECODE_ERRORS
 
 from ...api.access.control import Login
 from ...api.access.needs import READ_ALL_KEYS, READ_STATUS
-from ...api.reported_findings import reported_findings, with_kind
+from ...api.reported_findings import reported_findings
 from ...responses import LogPage, Member, NodeFinding, TransactionStatus
 from ...text.leaves import PUBLIC_PROBLEMS, Leaf, LeafPage, MemberProblems
 from ..events.requests import EventRequestResponse, ReplyView
@@ -78,14 +78,12 @@ def _report(login: Login, reply: ReplyView) -> ReplyView:
     try:
         report = msgspec.json.decode(reply["data"], type=dict[str, Any])
         if figures := report.get("figures"):
-            findings = reported_findings(figures["reasons"], report.get("reason_kinds"))
+            findings = reported_findings(figures["reasons"], report["reason_kinds"])
             figures["reasons"] = [visible_finding(login, finding)["text"] for finding in findings]
         if report.get("log"):
             report["log"] = _log(login, report["log"])
         if examination := report.get("examination"):
-            examination["concerns"] = [
-                visible_finding(login, with_kind(concern)) for concern in examination["concerns"]
-            ]
+            examination["concerns"] = [visible_finding(login, concern) for concern in examination["concerns"]]
     except (*DECODE_ERRORS, KeyError, TypeError, AttributeError):  # any client without a login may reply
         return {"origin": reply["origin"], "error": "the report is malformed"}
     return {**reply, "data": msgspec.json.encode(report)}

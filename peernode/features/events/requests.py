@@ -186,7 +186,7 @@ class StagedRequest:
     def _drop_untagged(self) -> None:
         """Report the remaining members whose tags no longer match the request as not selected, and skip them.
 
-        A member of version 0.5 would not notice the mismatch itself.
+        A member that has since become unreachable cannot report the mismatch itself, and would fail its batch.
         """
         if tags := self._params.tags:
             untagged = (

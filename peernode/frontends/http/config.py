@@ -14,7 +14,7 @@ DEFAULT_PORT = 7750
 TAG = "http"
 """The member tag that advertises a node's HTTP address: `HOST:PORT`, or `:PORT` for the host of its peer address."""
 SCHEME_TAG = "http_scheme"
-"""The member tag that is `https` on a node with TLS. It is separate because older nodes parse `TAG` as an address."""
+"""The member tag that is `https` on a node with TLS. It is separate because `TAG` holds only an address."""
 
 
 @dataclass(frozen=True, slots=True)

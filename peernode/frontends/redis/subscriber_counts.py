@@ -107,7 +107,7 @@ class RemoteSubscribers:
         try:
             announcement = _decoder.decode(event.body.data)
         except DECODE_ERRORS:
-            return  # older members let any client publish to this topic
+            return
         if announcement.is_snapshot or self._runs.get(event.node) != event.run:
             self._forget(event.node)
         self._runs[event.node] = event.run

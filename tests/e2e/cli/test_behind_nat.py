@@ -152,26 +152,26 @@ def test_doctor_names_the_hub_that_does_not_relay(daemons: Daemons) -> None:
     )
 
 
+NO_PATHS = {"relays": {}, "no_relay": False, "dial_failures": {}, "aliases": {}}
+"""The fields of a probe report that have nothing to say."""
+
+
 @pytest.mark.fast
-@pytest.mark.parametrize(
-    ("old", "size", "remedy"),
-    [("a", 3, "upgrade a"), ("c", 3, "upgrade c"), ("", 65, "connect them with a VPN")],
-)
-def test_doctor_says_why_there_is_no_relay(old: str, size: int, remedy: str) -> None:
-    """Sites with one private address get no advice about ports, even if they do not know of the NAT."""
+def test_doctor_says_why_there_is_no_relay() -> None:
+    """Sites with one private address get no advice about ports."""
 
     def row(name: str) -> Any:
         is_site = name in ("b", "c")
-        member = {"name": name, "id": name, "state": "alive", "version": "0.3.0" if name == old else "0.4.0"}
+        member = {"name": name, "id": name, "state": "alive", "version": "1.0.0", "aliases": []}
         member["address"] = "192.168.1.10:7755" if is_site else "203.0.113.1:7755"
-        member["behind_nat"] = is_site and old not in ("a", name)
+        member["behind_nat"] = is_site
         dials = {"a": "", **dict.fromkeys("bc", "an address of this node" if is_site else "no answer")}
         dials.pop(name, None)
         concerns = [make_finding("members", it, "suspect", "") for it in "bc" if is_site and it != name]
-        return member, {"concerns": concerns, "dials": dials, "is_here": True, "hosts": []}
+        return member, NO_PATHS | {"concerns": concerns, "dials": dials, "is_here": True, "hosts": []}
 
-    found = merge_findings([row(it) for it in ("a", "b", "c", *map(str, range(size - 3)))])
-    assert [it["mend"] for it in found if it["level"] == "problem"] == [remedy]
+    found = merge_findings([row(it) for it in ("a", "b", "c", *map(str, range(62)))])
+    assert [it["mend"] for it in found if it["level"] == "problem"] == ["connect them with a VPN"]
 
 
 @pytest.mark.fast
@@ -200,7 +200,7 @@ def test_doctor_blames_no_firewall_for_a_mapped_address(
     def row(name: str, **dials: str) -> Any:
         member = {"name": name, "id": name, "state": "alive", "version": "0.5.0", "address": f"{name}:7755"}
         report = {"concerns": [], "dials": dials, "is_here": is_here, "hosts": []}
-        return member | {"aliases": aliases}, report
+        return member | {"aliases": aliases, "behind_nat": False}, NO_PATHS | report
 
     (found,) = merge_findings([row("hub"), row("a", hub=""), row("b", hub="no answer")])
     assert (found["level"], option in found["mend"]) == (level, True)
@@ -224,7 +224,12 @@ def test_doctor_keeps_the_forwarded_address_of_a_busy_hub(
     def row(name: str, kind: str = "") -> Any:
         member = {"name": name, "id": name, "state": "alive", "version": "0.5.0", "address": f"{name}:7755"}
         dials = {"dials": {} if name == "hub" else {"hub": kind}, "dial_failures": {"hub": kind}}
-        return member, {"concerns": [], "is_here": False, "hosts": ["192.168.1.10"], **dials}
+        return member | {"aliases": [], "behind_nat": False}, NO_PATHS | {
+            "concerns": [],
+            "is_here": False,
+            "hosts": ["192.168.1.10"],
+            **dials,
+        }
 
     (found,) = merge_findings([row("hub"), row("a", kinds[0]), row("b", kinds[1])])
     assert (found["level"], advice in found["mend"]) == (level, True)

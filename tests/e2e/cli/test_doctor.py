@@ -188,27 +188,44 @@ def test_connections_near_the_limit_of_open_files_are_reported(daemons: Daemons)
         assert "LimitNOFILE" in findings(daemons, "warning")["clients"]["mend"]
 
 
+CLEAN_REPORT = {
+    "concerns": [],
+    "dials": {},
+    "dial_failures": {},
+    "aliases": {},
+    "is_here": True,
+    "hosts": [],
+    "relays": {},
+    "no_relay": False,
+}
+
+
+def member_row(name: str, state: str) -> dict[str, object]:
+    member = {"name": name, "id": name, "address": f"{name}:1", "state": state, "version": "1"}
+    return member | {"behind_nat": False, "aliases": []}
+
+
 @pytest.mark.fast
 @pytest.mark.parametrize(
-    ("why", "has_bad_line", "remedies"),
+    ("why", "kind", "has_bad_line", "remedies"),
     [
-        ("no answer", False, ["allow incoming TCP"]),
-        ("connected, but no HELLO", False, ["if b responds"]),
-        ("no answer", True, [""]),
+        ("no answer", "other", False, ["allow incoming TCP"]),
+        ("connected, but no HELLO", "handshake_failed", False, ["if b responds"]),
+        ("no answer", "other", True, [""]),
     ],
 )
 def test_firewall_is_suspected_only_for_an_unanswered_dial(
-    why: str, has_bad_line: bool, remedies: list[str]
+    why: str, kind: str, has_bad_line: bool, remedies: list[str]
 ) -> None:
     """`doctor` suspects a firewall only if a dial gets no response and the network is otherwise good.
 
     A firewall blocks every connection, whereas a lossy network drops one occasionally.
     """
-    a, b = ({"name": it, "id": it, "address": f"{it}:1", "state": "alive", "version": "1"} for it in "ab")
+    a, b = (member_row(it, "alive") for it in "ab")
     lines = [make_finding("network", "a", "", "")] * has_bad_line
     examined = [
-        (a, {"concerns": [], "dials": {"b": why}, "is_here": True, "hosts": []}),
-        (b, {"concerns": lines, "dials": {"a": ""}, "is_here": True, "hosts": []}),
+        (a, CLEAN_REPORT | {"dials": {"b": why}, "dial_failures": {"b": kind}}),
+        (b, CLEAN_REPORT | {"concerns": lines, "dials": {"a": ""}}),
     ]
     assert [it["mend"][: len(remedies[0])] for it in merge_findings(examined)] == remedies
 
@@ -220,10 +237,9 @@ def test_firewall_is_suspected_only_for_an_unanswered_dial(
 )
 def test_slow_handshake_of_a_working_member_is_a_warning(state: str, has_report: bool, level: str) -> None:
     """A probe that times out makes the cluster unhealthy unless the member is alive and has sent its report."""
-    a, b = ({"name": it, "id": it, "address": f"{it}:1", "state": state, "version": "1"} for it in "ab")
-    report = {"concerns": [], "dials": {}, "is_here": True, "hosts": []}
-    timed_out = report | {"dials": {"b": "connected, but no HELLO within 1.0 s"}}
-    found = merge_findings([(a, timed_out), (b, report if has_report else None)])
+    a, b = (member_row(it, state) for it in "ab")
+    timed_out = CLEAN_REPORT | {"dials": {"b": "no HELLO"}, "dial_failures": {"b": "handshake_timeout"}}
+    found = merge_findings([(a, timed_out), (b, CLEAN_REPORT if has_report else None)])
     assert [it["level"] for it in found if it["check"] == "ports"] == [level]
 
 

@@ -30,7 +30,7 @@ async def hear(node):
             return event.data.decode()
 
 async def main():
-    async with peernode.connect_asyncio(ticket=sys.argv[1]) as node:
+    async with peernode.connect(ticket=sys.argv[1]) as node:
         await node.put("greeting", "hello")
         found = await node.get("greeting")
         print(found.value.decode(), await hear(node), [member["name"] for member in await node.members()])

@@ -7,7 +7,6 @@ import os
 from contextlib import closing
 from pathlib import Path
 
-import msgspec
 import pytest
 
 from peernode.bridge_reports import equals_subtotal, reports_agree, subtotals_request
@@ -68,22 +67,12 @@ def test_forged_names_do_not_displace_the_shops() -> None:
     assert len(json.dumps(dict.fromkeys(asked, 1 << 52))) < VALUE_BYTES_MAX
 
 
-def test_an_older_member_sees_no_checksum_to_compare() -> None:
-    """Version 0.5 decodes the first five fields, and shows a bridge without `total` as idle."""
-
-    class OldSummary(msgspec.Struct, array_like=True):
-        command: str
-        place: str
-        keyspace: str
-        state: str
-        total: str = ""
-
+def test_the_checksum_of_a_subdirectory_is_no_total() -> None:
+    """A member would compare `total` with the checksum of the whole directory."""
     summary = _bridge_summary(
         "files", {"place": "/p", "keyspace": "k", "total": 7, "subdirectory": "a"}, set()
     )
-    encoded = msgspec.msgpack.encode(summary)
-    assert msgspec.msgpack.decode(encoded, type=OldSummary) == OldSummary("files", "/p", "k", "idle")
-    assert msgspec.msgpack.decode(encoded, type=BridgeSummary).subtotal == "7"
+    assert summary == BridgeSummary("files", "/p", "k", "idle", subdirectory="a", subtotal="7")
 
 
 def test_the_settings_of_a_whole_directory_keep_their_format(tmp_path: Path) -> None:

@@ -2,7 +2,6 @@
 
 import pytest
 
-from peernode.bridges.sql_keep.sender import succession
 from peernode.bridges.sql_keep.sender.sender import Sender
 from peernode.bridges.sql_keep.sender.succession import Succession
 from peernode.bridges.sql_keep.shared.sender_state import SenderFiles, SenderState
@@ -13,7 +12,7 @@ from peernode.cli.commands import sql_history
 from ..mutation import caught_by, despite, mutants_of, noop, scripts_of, wrap
 from . import schedules, scripts
 from .conftest import on_member_and_leaf
-from .nodes import KEYSPACE
+from .nodes import KEYSPACE, Leaf
 from .scripts import scripted
 from .simulation import Simulation, read
 from .successions import play
@@ -306,7 +305,10 @@ def overlooks_a_hole(patch):
 @caught_by(despite(leaves, one_office_is_down), "newest")
 def waits_for_all_members(patch):
     """A leaf takes any absent member for its own."""
-    patch.setattr(succession, "_is_answered", lambda answer: not answer["unreachable"])
+    catch_up = Leaf.catch_up
+    patch.setattr(
+        Leaf, "catch_up", lambda leaf: (it := catch_up(leaf)) | {"is_answered": not it["unreachable"]}
+    )
 
 
 @caught_by(old_disk_during_a_partition, "kept")

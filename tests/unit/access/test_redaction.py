@@ -1,4 +1,4 @@
-"""What a user who may not read all keys sees of findings, of this version and of 0.4."""
+"""What a user who may not read all keys sees of findings."""
 
 from types import SimpleNamespace
 
@@ -11,7 +11,6 @@ from peernode.features.access.redaction import DETAILS_HINT, visible_finding, vi
 
 RESTRICTED = SimpleNamespace(rights=SimpleNamespace(allows=lambda _: False))
 READER = SimpleNamespace(rights=SimpleNamespace(allows=lambda _: True))
-RELEASED_FIELDS = ("check", "about", "text", "mend", "level")
 
 
 def redacted(report):
@@ -39,43 +38,17 @@ def test_finding_is_hidden_unless_declared_public(build):
 
 
 def test_public_finding_is_shown_whatever_its_wording():
-    """A text that would have been hidden in a report of 0.4 is shown if its finding is public."""
+    """A text that looks like a bridge's problem is shown if its finding is public."""
     finding = problem("members", "b", "`b`: is dead", "start b", is_public=True)
     assert redacted(report_of(finding)) == report_of(finding)
 
 
-def test_fields_that_old_nodes_pass_on_contain_no_key():
-    """A node of 0.4 redacts only the released fields of a report, so the others must need no redaction."""
-    finding = bridge_problem("files /srv", "payroll is not synchronized")
-    added = {name: value for name, value in finding.items() if name not in RELEASED_FIELDS}
-    assert "payroll" not in str((added, kind_of(finding)))
+def test_kind_contains_no_key():
+    """Any user may see the kinds in a report, so they must need no redaction."""
+    assert "payroll" not in str(kind_of(bridge_problem("files /srv", "payroll is not synchronized")))
 
 
-@pytest.mark.parametrize(
-    ("text", "summary"),
-    [
-        ("`files /srv`: payroll is not synchronized (too large)", "`files /srv`: the command has a problem"),
-        (
-            "entries are corrupt on disk, such as 'payroll'; an entry is repaired",
-            "entries are corrupt on disk",
-        ),
-        (
-            "entries are corrupt on disk at the member that this node copied, such as 'payroll'",
-            "entries are corrupt on disk",
-        ),
-        ("b is dead: connection refused", None),
-    ],
-)
-def test_reports_of_old_members_are_redacted_by_their_text(text, summary):
-    """The sentences of 0.4 that name a key are replaced as that version does it, and the others are shown."""
-    concern = {"check": "disk", "about": text, "text": text, "mend": "", "level": "problem"}
-    report = redacted({"figures": {"reasons": [text]}, "examination": {"concerns": [concern]}})
-    expected = f"{summary}; {DETAILS_HINT}" if summary else text
-    (shown,) = report["examination"]["concerns"]
-    assert [*report["figures"]["reasons"], shown["text"], shown["about"]] == [expected] * 3
-
-
-@pytest.mark.parametrize("kinds", [[], [{}], [7], "text"])
+@pytest.mark.parametrize("kinds", [None, [], [{}], [7], "text"])
 def test_report_with_unusable_kinds_is_withheld(kinds):
     """Reasons are not shown if their kinds are missing or malformed."""
     reply = redacted({"figures": {"reasons": ["payroll"]}, "reason_kinds": kinds})

@@ -71,7 +71,7 @@ class DatabaseReport:
 
 
 def database_notes(directory: dict[str, Any]) -> list[str]:
-    """Return the lines about databases for `files status`. Reports of version 0.3 lack the fields."""
+    """Return the lines about databases for `files status`."""
     node = directory["node"]
     return [
         *(

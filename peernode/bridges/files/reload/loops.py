@@ -15,7 +15,7 @@ from contextlib import suppress
 from pathlib import Path
 
 from ....bridge_reports import REPORTS_KEYSPACE
-from ...main_loop import Bridge, read_reports
+from ...main_loop import Bridge
 from ...versions import ItemVersion
 from ..path_versions import CONFLICT_SUFFIX
 
@@ -112,26 +112,12 @@ class ReloadLoopDetector:
         )
 
     def _received_only_outputs(self) -> bool:
-        """Return whether every change received since the last reload was made by a reload command.
-
-        A bridge of version 0.2 publishes no change ids, and is recognized by a report without `problems`. Its
-        command is assumed to write the same paths as the local one.
-        """
-        node = self._bridge.node
-        keyspace = self._bridge.keyspace
-        outputs = self.outputs
-        values = (item.value or b"" for item in node.scan(self._prefix, keyspace=REPORTS_KEYSPACE))
-        ids = {value[at : at + ID_BYTES] for value in values for at in range(0, len(value), ID_BYTES)}
-        old_nodes = {
-            report["node"]
-            for report in read_reports(node, "files")
-            if report["keyspace"] == keyspace and "problems" not in report
-        }
-        return all(
-            version.change[:ID_BYTES] in ids
-            or (version.node in old_nodes and CONFLICT_SUFFIX.sub(b"", path) in outputs)
-            for path, version in self._received.items()
+        """Return whether every change received since the last reload was made by a reload command."""
+        values = (
+            item.value or b"" for item in self._bridge.node.scan(self._prefix, keyspace=REPORTS_KEYSPACE)
         )
+        ids = {value[at : at + ID_BYTES] for value in values for at in range(0, len(value), ID_BYTES)}
+        return all(version.change[:ID_BYTES] in ids for version in self._received.values())
 
 
 def change_time_s(path: Path) -> float:

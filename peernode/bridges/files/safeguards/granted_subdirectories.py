@@ -59,7 +59,7 @@ class GrantedSubdirectories:
                 )
                 after = users[-1]["name"]
         except PeernodeError as error:
-            if error.code not in ("not_allowed", "invalid", "unknown_method"):
+            if error.code not in ("not_allowed", "invalid"):
                 raise
             self._may_ask = False
         return {prefix[:-1] for prefix in prefixes if prefix.endswith(b"/") and is_safe_path(prefix[:-1])}

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from ....limits import BASE_IMAGE_CHANGE_BYTES_MIN, BASE_IMAGE_FILE_BYTES_MIN
-from ...main_loop import Bridge, read_reports
+from ...main_loop import Bridge
 from ..shared.base_image import unshared_bytes
 from ..shared.database import SqliteFile
 from ..shared.page_checksums import FileHead
@@ -58,23 +58,12 @@ class BasePolicy:
         return is_due and self._is_possible()
 
     def should_drop(self, head: FileHead) -> bool:
-        """Return whether to stop storing the file as a blob: it is small now, or a member cannot store blobs."""
+        """Return whether to stop storing the file as a blob: it is small now, or this client cannot store blobs."""
         is_small = 2 * head.pages * head.page_bytes < BASE_IMAGE_FILE_BYTES_MIN
         return bool(head.generation and (is_small or self._page_store.blobs().unsupported_reason()))
 
     def _is_possible(self) -> bool:
-        reports = (
-            report
-            for report in read_reports(self._bridge.node, "keep")
-            if report["keyspace"] == self._bridge.keyspace
-        )
-        return (
-            all(
-                "transfer" in report for report in reports
-            )  # a bridge of version 0.2 would stop at a base image
-            and not self._page_store.blobs().unsupported_reason()
-            and not self._depends_on_witness()
-        )
+        return not self._page_store.blobs().unsupported_reason() and not self._depends_on_witness()
 
     def _depends_on_witness(self) -> bool:
         """Return whether the live voters are a majority only with a witness, which stores keys but no blobs."""

@@ -243,7 +243,7 @@ class SqliteFailover:
         """Follow the writer until this node acquires the lock. Return the lease, or None if stopped first."""
         wait_until_s = time.monotonic() + FIRST_FILE_WAIT_S
         if self._has_default_ttl:
-            extra_ms = LEASE_PER_OUTAGE * self._node.info().get("outage_ms", 0)
+            extra_ms = LEASE_PER_OUTAGE * self._node.info()["outage_ms"]
             self._ttl_s = min(LOCK_TTL_MS_MAX, KEEP_TTL_MS_DEFAULT + extra_ms) / 1000
         with self._page_store.watch(HEAD_KEY) as heads:
             while not self._bridge.is_stopped:

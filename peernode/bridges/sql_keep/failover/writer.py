@@ -198,7 +198,7 @@ class PageShipper:
             self._change_layout(with_base(self.head, base), base.packed)
 
     def _drop_base(self, may_continue: Callable[[], bool]) -> None:
-        """Replace the full copy in a blob by one key for each page, and commit a `FileHead` that 0.2 can read."""
+        """Replace the full copy in a blob by one key for each page, and commit a `FileHead` without a base image."""
         # A new claim keeps a delayed deletion of obsolete keys from removing the pages that are stored next.
         self.head = self._claim(self.head, self.head.claimed_by(self.head.fence, self.head.writer))
         first, count = 1, self.head.pages

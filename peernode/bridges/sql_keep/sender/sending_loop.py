@@ -137,14 +137,12 @@ class SendingLoop:
                     self._report_due_s = time.monotonic() + REPORT_REFRESH_S
 
     def _pass_on_notices(self) -> None:
-        """Have the daemon report each past loss until `health --seen`. One of 0.6 cannot, so this command does."""
+        """Have the daemon report each past loss until `health --seen`."""
         files = SenderFiles(self._file.path)
-        notices = files.notices()
-        if notices and all(self._bridge.state.report_until_seen(shortened(notice)) for notice in notices):
+        if notices := files.notices():
+            for notice in notices:
+                self._bridge.state.report_until_seen(shortened(notice))
             files.notices_path.unlink()
-            notices = []
-        problem = f"{notices[-1]}; to dismiss this, delete {files.notices_path}" if notices else ""
-        self._bridge.warn("notice", problem)
 
     def _pause(self) -> None:
         """Wait until the file should be read again.

@@ -18,7 +18,6 @@ from pathlib import Path
 from shlex import quote
 
 from ....client import NotAllowed, PeernodeError
-from ....responses import CaughtUp
 from ...history_space import NO_SPACE
 from ...main_loop import Bridge
 from ...replica_freshness import awaiting_member, is_behind, sync_status_of
@@ -152,7 +151,7 @@ class Succession:
                 # That is also so while another member is down, which must not stop the sender.
                 with awaiting_member(node):
                     answer = node.call("sync.wait", keyspaces=[], timeout_ms=0)
-                if not _is_answered(answer):
+                if not answer["is_answered"]:
                     self._unanswered_s = time.monotonic()
                     return False
                 return not any(missing["state"] == "behind" for missing in answer["missing"])
@@ -443,11 +442,3 @@ class Succession:
 def highest_fence(editions: list[Edition]) -> int:
     """Return the highest stored fencing token, which a new sender must exceed so that its versions are preferred."""
     return max((max(edition.fences) for edition in editions), default=0)
-
-
-def _is_answered(caught_up: CaughtUp) -> bool:
-    """Return whether a `sync.wait` result shows that the member to which this leaf is linked has answered.
-
-    A daemon of version 0.5 omits that field, so the result then counts as answered if no member was unreachable.
-    """
-    return caught_up.get("is_answered", not caught_up["unreachable"])

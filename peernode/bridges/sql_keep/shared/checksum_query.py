@@ -113,8 +113,8 @@ def report_fields(copy: Report, status: Report, group: list[Report], last: Sende
 def note_leaf_senders(node: Client, orphans: list[Report]) -> None:
     """Set `has_sender` in each status in `orphans` to whether a leaf reports a `sql keep` that sends to its keyspace.
 
-    `orphans` are the statuses of receive-only copies with no known sender. Leaves of version 0.5 report their senders
-    only in this way.
+    `orphans` are the statuses of receive-only copies with no known sender. A member forgets the senders' reports
+    when it restarts, and then knows the sender of an absent leaf only in this way.
     """
     keyspaces, after = set[str](), "" if orphans else None
     with suppress(PeernodeError):  # this node is a leaf, or the user may not list them
@@ -160,17 +160,13 @@ def copies_of(node: Client, collector: Report) -> list[Report]:
 def refresh_reports(node: Client, stored: list[Report], data: bytes = b"") -> list[Report]:
     """Request a current report from each running `sql keep`.
 
-    Without a response, its file checksum `total` becomes None. Version 0.2 does not support the request, so its
-    stored report is used.
+    Without a response, its file checksum `total` becomes None.
     """
     replies = []
-    if any("answers" in report for report in stored):
+    if stored:
         with suppress(PeernodeError):
             replies = request_reports(node, "keep", TOPIC, data)
-    return [
-        refreshed("keep", report, replies) or report | {"total": None} if "answers" in report else report
-        for report in stored
-    ]
+    return [refreshed("keep", report, replies) or report | {"total": None} for report in stored]
 
 
 def ready_applications(reports: list[Report], keyspace: str) -> list[Report]:

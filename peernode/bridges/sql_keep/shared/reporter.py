@@ -99,4 +99,5 @@ class Reporter:
 
     def _report(self) -> Report:
         version = {"pages": self._file.page_count, "total": self._file.checksums.total}
+        # Version 1.0 ignores the replies of a bridge whose report lacks `answers`.
         return {**self._describe(), **version, "answers": True, "transfer": None}

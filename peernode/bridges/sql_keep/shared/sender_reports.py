@@ -39,7 +39,7 @@ class SenderReport(NamedTuple):
 def latest_reports(node: Client) -> dict[str, SenderReport]:
     """Return, by keyspace, the latest report from a `sql keep --send-only` that it had no unsent changes.
 
-    The result is empty if the daemon is older than version 0.6, or if the client may not read the reports.
+    The result is empty if the client may not read the reports.
     """
     with suppress(PeernodeError):
         return {

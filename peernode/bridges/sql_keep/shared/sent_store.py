@@ -442,15 +442,14 @@ class SentStore(PageStore):
     def is_held_elsewhere(self, edition: Edition) -> bool:
         """Return whether another node has both the key and the blob of an edition's image, or there is no other.
 
-        A daemon before version 0.5 tells only whether all members have them. A leaf answers from the members'
-        confirmations of its uploads, which count only once it has compared its keys with the member that it is
-        connected to now.
+        A leaf answers from the members' confirmations of its uploads, which count only once it has compared its keys
+        with the member that it is connected to now.
         """
-        return any(copy.get("holders") or copy["state"] == "synced" for copy in self._copies(edition))
+        return any(copy["holders"] or copy["state"] == "synced" for copy in self._copies(edition))
 
     def holders(self, edition: Edition) -> list[str]:
         """Return the other members that are known to have the full copy of `edition`, both its key and its blob."""
-        return [name for copy in self._copies(edition) for name in copy.get("holders", ())]
+        return [name for copy in self._copies(edition) for name in copy["holders"]]
 
     def _copies(self, edition: Edition) -> list[dict[str, Any]]:
         if self.is_cut_off() or is_behind(self._node, allows_lag=True):

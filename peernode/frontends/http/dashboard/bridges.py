@@ -67,7 +67,6 @@ PATH_LISTS = ("left_out", "conflicts", "local_changes", "recent")
 INCOMPLETE_MESSAGE = (
     "not all bridges are listed here, so the copies were not compared: see peernode files status"
 )
-OLD_BRIDGE_MESSAGE = "a bridge of version 0.2 cannot confirm its report: upgrade it"
 
 
 def stored_row(key: bytes, value: bytes) -> Report | None:
@@ -139,10 +138,8 @@ async def _compare_directories(api: Api, request: HttpRequest, group: list[Repor
 
 
 def _changed_ms(report: Report) -> int:
-    """Return the time of a directory's newest change. A bridge of 0.4 knows only those since its start."""
-    return int(
-        report.get("changed_ms") or max((change["at_ms"] for change in report.get("recent", ())), default=0)
-    )
+    """Return the time of a directory's newest change."""
+    return int(report.get("changed_ms", 0))
 
 
 def _is_settled(report: Report) -> bool:
@@ -151,15 +148,13 @@ def _is_settled(report: Report) -> bool:
 
 async def _confirm(api: Api, request: HttpRequest, group: list[Report]) -> None:
     """Update the reports of one directory from their bridges' replies, and set `equal` and `doubts` in them."""
-    current, doubts = group, [OLD_BRIDGE_MESSAGE]
-    if all(report.get("responds") for report in group):
-        try:
-            data = subtotals_request(report.get("subdirectory", "") for report in group)
-            replies = await request_reports(api, request, "files", topic_of(group[0]["keyspace"]), data)
-        except HttpError as problem:
-            doubts = [problem.error.message]
-        else:
-            current, doubts = confirm_directories(group, replies)
+    try:
+        data = subtotals_request(report.get("subdirectory", "") for report in group)
+        replies = await request_reports(api, request, "files", topic_of(group[0]["keyspace"]), data)
+    except HttpError as problem:
+        current, doubts = group, [problem.error.message]
+    else:
+        current, doubts = confirm_directories(group, replies)
     is_known = not doubts and not any(report.get("no_response") for report in current)
     verdict = {"equal": reports_agree(current) if is_known else None, "doubts": doubts}
     for report, update in zip(group, current, strict=True):

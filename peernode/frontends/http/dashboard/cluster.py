@@ -14,7 +14,7 @@ from ....admin.diagnostics.health import health_findings
 from ....admin.key_counts import ShardCounts
 from ....api.api import Api
 from ....api.findings import bridge_prefix
-from ....api.reported_findings import kind_of, legacy_kind, reported_findings
+from ....api.reported_findings import kind_of, reported_findings
 from ....features.access.redaction import visible_finding
 from ....features.sharding.placement_view import placement_view
 from ....responses import FindingKind, NodeFinding
@@ -35,16 +35,13 @@ class ReportedHealth(msgspec.Struct, frozen=True):
 
 
 class MemberReport(msgspec.Struct, frozen=True):
-    """A member's reply on the report topic.
-
-    It has `links` since version 0.3, `shard_counts` since 0.4, and `reason_kinds` since 0.5.
-    """
+    """A member's reply on the report topic."""
 
     id: str
     figures: ReportedHealth
-    links: list[str] | None = None
+    reason_kinds: list[FindingKind]
+    links: list[str]
     shard_counts: ShardCounts = {}
-    reason_kinds: list[FindingKind] | None = None
 
 
 async def overview(api: Api, request: HttpRequest) -> HttpResponse:
@@ -91,13 +88,13 @@ async def others(api: Api, request: HttpRequest) -> HttpResponse:
     seen: set[object] = set()
     for finding in health_findings(api):
         text = visible_finding(request.login, finding)["text"]
-        seen |= {subject_of(kind_of(finding)), subject_of(legacy_kind(text)), text}
+        seen |= {subject_of(kind_of(finding)), text}
     troubles = []
     reports = []
     shard_counts = {}
     replies = (await call_for(api, request, "members.reports", params))["replies"]
     for reply in sorted(replies, key=lambda reply: reply.get("age_ms") or 0):
-        with suppress(*DECODE_ERRORS, KeyError):  # on older nodes, any client can reply on this topic
+        with suppress(*DECODE_ERRORS, KeyError):
             report = msgspec.json.decode(reply["data"], type=MemberReport)
             reasons = report.figures.reasons
             name = reply["origin"]

@@ -23,7 +23,6 @@ from peernode.protocol.keyspaces.placement import ShardId
 from peernode.protocol.types import NodeId
 
 from ....api.api import Api, FeatureState
-from ....text import legacy
 from ..commands.pubsub import encode_counts
 from ..resp.encoder import CommandError
 from ..session import RedisSession
@@ -139,13 +138,13 @@ class ClientMap:
         return Survey(reports, read, unknown, min(known, default=None))
 
     async def _ask(self, masters: dict[NodeId, ShardId]) -> dict[NodeId, ClientReport]:
-        """Return the report of each master, which is reached through one of its shards. Version 0.3 has none."""
+        """Return the report of each master, which is reached through one of its shards."""
         if not masters:
             return {}
         params = dict.fromkeys(masters.values(), client_id(self._session))
         results = await self._client.forwarder.call_each("redis.client", params, ClientReport)
         for result in results.values():
-            if isinstance(result, RequestError) and not legacy.is_unknown_service(result.message):
+            if isinstance(result, RequestError):
                 raise CommandError(routing_error(result))
         return {
             node: client_report

@@ -22,7 +22,7 @@ from .forwarder import ShardClient
 
 EXTENDED = SHARD_CURSOR_END * SHARDS_MAX
 """The flag of a scan that covers shards of other members, for a client that does not know those (client_maps.py)."""
-REPLY = re.compile(rb"\*2\r\n\$\d+\r\n(\d{1,20})\r\n\*(\d{1,20})\r\n(.*)", re.DOTALL)
+REPLY = re.compile(rb"\*2\r\n\$\d+\r\n(\d{1,20})\r\n(\*\d{1,20}\r\n.*)", re.DOTALL)
 
 
 class ShardScanner:
@@ -63,17 +63,8 @@ class ShardScanner:
         return array([bulk(b"%d" % cursor), keys])
 
     async def _read_page(self, shard: ShardId, position: int, options: list[bytes]) -> tuple[int, bytes]:
-        """Return the next position in a shard, and the array of keys before it.
-
-        A primary of version 0.3 has wider cursors for new keys. The page then extends to the first cursor that fits.
-        """
-        count, body = 0, bytearray()
-        while True:
-            (reply,) = await self._client.run_checked([(shard, [b"scan", b"%d" % position, *options])])
-            if (page := REPLY.match(reply)) is None:
-                raise to_command_error(UNKNOWN_RESULT)
-            position, count = int(page[1]), count + int(page[2])
-            body += page[3]
-            if position < SHARD_CURSOR_END:
-                return position, b"*%d\r\n" % count + body
-            self._client.session.context.budget.check_reply(len(body))
+        """Return the next position in a shard, and the array of keys before it."""
+        (reply,) = await self._client.run_checked([(shard, [b"scan", b"%d" % position, *options])])
+        if (page := REPLY.match(reply)) is None:
+            raise to_command_error(UNKNOWN_RESULT)
+        return int(page[1]), page[2]

@@ -19,17 +19,12 @@ NAMES = [b"key:%d" % it for it in range(300)]
 ENCODED = sorted(map(bulk, NAMES))
 LIBRARIES = ("counter", "scanner", "subscriber", "flusher", "siblings", "ioredis", "complete")
 
-WIDE_CURSORS = """
-from peernode.frontends.redis import scan_cursors
-scan_cursors.SHARD_FORMAT = scan_cursors.ROOT_FORMAT
-"""
-"""The cursors of a primary of version 0.3."""
 NO_ROW_IDS = """
 from peernode.store.reads.table_reader import TableReader
 TableReader.row_id = lambda *_: 0
 """
 """Every key counts as new, however soon it gets from the journal into the database."""
-PATCHES = {"a": NO_ROW_IDS, "b": "", "c": NO_ROW_IDS + WIDE_CURSORS}
+PATCHES = {"a": NO_ROW_IDS, "b": "", "c": NO_ROW_IDS}
 
 
 class Returned(NamedTuple):
@@ -159,6 +154,6 @@ def test_stopped_member_stays_listed(returned: Returned) -> None:
 
 
 def test_cursors_of_new_keys_fit_javascript(returned: Returned) -> None:
-    """No cursor reaches 2**53, even if its key has no row yet, or if the primary has the cursors of version 0.3."""
+    """No cursor reaches 2**53, even if its key has no row yet."""
     with RespClient(returned.members[1].port) as plain:
         assert scan_all(plain, 10) == ENCODED
