@@ -42,7 +42,6 @@ def pytest_addoption(parser: pytest.Parser) -> None:
     parser.addoption(
         "--kill-rounds", type=int, default=4, help="how often a node of three is killed under load"
     )
-    parser.addoption("--upgrade-nodes", type=int, default=3, help="number of nodes to upgrade under load")
     parser.addoption(
         "--kill-seed", type=int, default=1, help="seed that selects the node to kill in each round"
     )

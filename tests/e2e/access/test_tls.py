@@ -116,7 +116,7 @@ def test_names_in_the_certificate_are_accepted_hosts(node):
 
 
 def test_prometheus_discovers_the_scheme(node):
-    """The target keeps the format that older nodes parse."""
+    """The target is a plain address, without a scheme."""
     assert json.loads(node.https("GET", "/v1/sd/prometheus")[1]) == [
         {"targets": [f"127.0.0.1:{node.ports['http']}"], "labels": {"node": "a", "__scheme__": "https"}}
     ]

@@ -1,4 +1,4 @@
-"""Old and malformed reports of bridges."""
+"""Minimal and malformed reports of bridges."""
 
 import json
 
@@ -9,7 +9,7 @@ OLD_REPORTS = {
     "keep": {"role": "copy", "pages": 2, "total": 7, "at_ms": 1},
     "sync": {"tables": ["t"], "paused": [], "pending": 0, "conflicts": 0, "held": 0},
 }
-"""The fields that bridges of version 0.2 report."""
+"""The fields that a report must have."""
 NEWER_FIELDS = (
     "problems",
     "bytes_done",

@@ -8,7 +8,7 @@ import pytest
 
 from peernode.client import Conflict
 
-from ...release import SCHEMA_7
+from ...release import NEWEST
 from ...release.released import released_code
 from ...waiting import wait_until
 from ..harness.daemons import cut
@@ -53,7 +53,7 @@ def test_files_return_only_if_their_keyspace_is_named(site, tmp_path, tmp_path_f
     }
     write(one, first)
     site.start("n1", "files", one)
-    site.start("n3", "files", two, PYTHONPATH=released_code(SCHEMA_7, tmp_path_factory))
+    site.start("n3", "files", two, PYTHONPATH=released_code(NEWEST, tmp_path_factory))
     await_files(two, first)
     file, named = back_up(site), ("--keyspace", site.keyspace)
     write(one, {"a/b/gone": "later"})
@@ -91,7 +91,7 @@ def test_rows_of_one_table_return(site, tmp_path, tmp_path_factory):
     for database in (one, two):
         database.script(f"{SCHEMA};{SCHEMA.replace('item', 'item2')}")
     site.start("n1", "sql", "sync", one.path, *options)
-    site.start("n3", "sql", "sync", two.path, *options, PYTHONPATH=released_code(SCHEMA_7, tmp_path_factory))
+    site.start("n3", "sql", "sync", two.path, *options, PYTHONPATH=released_code(NEWEST, tmp_path_factory))
     site.await_log("syncing item", 2)
     isolate_n3(site)
     one("INSERT INTO item2 VALUES ('x', 'old', 0)")

@@ -8,7 +8,7 @@ import pytest
 
 from peernode.bridges.sql_keep.shared.preconditions import sidecar_path
 
-from ...release import PROTOCOL_9
+from ...release import NEWEST
 from ...release.released import released, released_code
 from ...waiting import wait_until
 from ..access.users import add_user
@@ -104,8 +104,8 @@ def test_leave_loses_nothing(daemons, keep, repetition):
 
 @TEN_TIMES
 def test_the_manuals_upgrade_loses_nothing(daemons, keep, tmp_path_factory, repetition):
-    """The steps of "Rolling upgrade" are safe on a writer that runs 0.6."""
-    with released(released_code(PROTOCOL_9, tmp_path_factory)):
+    """The steps of "Rolling upgrade" are safe on a writer that runs the last release."""
+    with released(released_code(NEWEST, tmp_path_factory)):
         writer, standby = map(keep, start_three(daemons))
         assert daemons.command("ok-to-stop", "--wait", "20s", "--node", "a").returncode == 0
     assert writer.bridge.stop() == 0
@@ -246,19 +246,6 @@ def test_a_second_signal_ends_the_wait(daemons, keep):
     assert daemons.command("set", "tea", "3.50").returncode == 0
     daemon.process.send_signal(signal.SIGINT)
     assert daemon.wait() == 130
-
-
-def test_a_released_writer_delays_no_stop(daemons, keep, tmp_path_factory):
-    """A `sql keep` of 0.6 would never finish. Today's works beside a daemon of 0.6."""
-    code = released_code(PROTOCOL_9, tmp_path_factory)
-    daemon = daemons("a").start(prefix=waiting_for(600))
-    with released(code):
-        old = keep(daemon)
-    assert daemon.terminate() == 0
-    old.bridge.kill()
-    with released(code):
-        daemon.start()
-    assert keep(daemon, "other.db").bridge.stop() == 0
 
 
 def test_health_names_the_commits_that_a_crash_has_lost(daemons, keep):

@@ -25,7 +25,7 @@ from peernode.client import Client
 from peernode.runtime.fault_injection import set_packet_loss
 
 from ...integration.net.certificates import ROOT, Issued, install
-from ...release import NEWEST, PROTOCOL_8, SCHEMA_6, SCHEMA_7
+from ...release import NEWEST
 from ...soak.store_growth import tombstone_gc_prefix
 from ...waiting import wait_until
 from ..access.users import add_user, login_outcome
@@ -581,29 +581,7 @@ def reports_of_anonymous_clients(bed: Testbed, name: str) -> list[str]:
 
 @fault
 def previous_release(bed: Testbed) -> Moments:
-    yield from released_replica(bed, NEWEST)
-
-
-@fault
-def release_0_5(bed: Testbed) -> Moments:
-    """This release does not resume forwarded requests, and may send the rows of a counter in parts."""
-    yield from released_replica(bed, PROTOCOL_8)
-
-
-@fault
-def release_0_4(bed: Testbed) -> Moments:
-    """This release keeps no roster, and does not record unfinished syncs."""
-    yield from released_replica(bed, SCHEMA_7)
-
-
-@fault
-def release_0_3(bed: Testbed) -> Moments:
-    """This release does not answer the surveys on which the claims rest."""
-    yield from released_replica(bed, SCHEMA_6)
-
-
-def released_replica(bed: Testbed, commit: str) -> Moments:
-    bed.use_release("b", commit)
+    bed.use_release("b", NEWEST)
     bed.unasked = {"b"}
     bed.form()
     bed.write("abc")

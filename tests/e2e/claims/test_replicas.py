@@ -9,11 +9,9 @@ import pytest
 
 from peernode.client import Client
 
-from ...release import SCHEMA_6
 from ...waiting import wait_until
 from ..redis.resp import RespClient
 from .testbed import SMALL_DISK_MIB, Testbed, await_none, saved_keys
-from .truth import SHARDED
 
 OK = b"+OK\r\n"
 
@@ -159,20 +157,3 @@ def test_partial_backup(bed: Testbed) -> None:
     assert "the backup is incomplete" in restored.stderr
     with elsewhere.connect() as node:
         assert {it.key.decode() for it in node.scan(keyspace="big")} == kept
-
-
-@pytest.mark.long
-def test_a_member_of_0_3_is_compared_afresh(bed: Testbed) -> None:
-    """It answers no survey. What it has announced earlier shows neither its later writes nor that it is alive."""
-    bed.use_release("b", SCHEMA_6)
-    bed.form()
-    await_none(lambda: bed.call("c", "sync.status")["reasons"], "the cluster to be in sync")
-    bed.cut_link("a", "b")
-    bed.write("b", [SHARDED])
-    assert not bed.call("c", "sync.status")["in_sync"]
-
-    bed.heal()
-    await_none(lambda: bed.call("a", "sync.status")["reasons"], "the cluster to be in sync")
-    bed.pause("b")
-    assert "no report from b" in bed.call("a", "sync.status")["reasons"][0]
-    bed.resume("b")

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 from pathlib import Path
 
 import click
@@ -10,9 +9,6 @@ import pytest
 
 from peernode.cli.commands.run_and_init import run
 
-from ...release import SCHEMA_6
-from ...waiting import wait_until
-from ..harness import old_releases
 from ..harness.daemons import Daemons
 from ..harness.ordering import await_keyspaces
 
@@ -64,16 +60,3 @@ def test_profile_is_shown_and_sets_the_default_lease(daemons: Daemons) -> None:
         assert on_a.acquire("explicit", ttl=3, wait=60).ttl_s == 3
     assert "metered, dead after 120 s; " in daemons.command("members", "--node", "c").stdout
     assert "metered, dead after 120 s" in daemons.command("status", "--node", "a").stdout
-
-
-@pytest.mark.long
-def test_member_of_release_0_3(daemons: Daemons, tmp_path: Path) -> None:
-    """`doctor` names the member that ignores a profile, and its own clients get its fixed lease."""
-    prefix = ("env", f"PYTHONPATH={old_releases.code_of(SCHEMA_6, tmp_path / 'old')}")
-    old = daemons("old").start(prefix=prefix)
-    with old.connect() as client:
-        assert client.acquire("job", wait=60).ttl_s == 10
-    new = daemons("new").start("--seed", old.address, "--network", "wan")
-    wait_until(lambda: new.state_of("old") == "alive")
-    findings = json.loads(daemons.command("doctor", "--json", "--node", "new").stdout)["findings"]
-    assert ["upgrade old" in it.values() for it in findings if "profile of new" in it["text"]] == [True]

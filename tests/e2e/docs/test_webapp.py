@@ -23,7 +23,7 @@ from uuid import uuid4
 
 import pytest
 
-from ...release import PROTOCOL_9
+from ...release import NEWEST
 from ...release.released import released, released_code
 from ...waiting import DEADLINE_S, wait_until
 from ..harness.daemons import Daemon, Daemons, cut, environment
@@ -189,11 +189,8 @@ def test_the_shop_outlives_every_outage(
     stop_s: float,
     outage_s: float,
 ) -> None:
-    """No worker restarts, the home page never fails, and stock plus orders stays exact.
-
-    Even the short stop exceeds the 5 s after which a subscription of version 0.6 closed its client.
-    """
-    old_code = released_code(PROTOCOL_9, tmp_path_factory)
+    """No worker restarts, the home page never fails, and stock plus orders stays exact."""
+    old_code = released_code(NEWEST, tmp_path_factory)
     with released(old_code):
         a, b, c = daemons.start("abc", may_be_cut=True)
     with b.connect() as node:
@@ -224,7 +221,7 @@ def test_the_shop_outlives_every_outage(
             check_outage("Welcome", outage_s)
             with released(old_code):
                 a.start()
-            check_recovery("on 0.6")
+            check_recovery("on the last release")
 
             for daemon in (c, b, a):
                 assert daemon.terminate() == 0

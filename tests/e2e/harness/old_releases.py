@@ -1,8 +1,4 @@
-"""Extracts older code from the git history, to run it together with the current code.
-
-Protocol version 1 is the parent of the commit that introduced version 2. It uses the current virtual environment if
-its locked dependencies are the same. Otherwise its own launcher creates one, which needs a package index.
-"""
+"""Extracts older code from the git history, to run it together with the current code."""
 
 from __future__ import annotations
 
@@ -18,8 +14,6 @@ import pytest
 ROOT = Path(__file__).parents[3]
 COMPILED = ROOT / ".pytest_cache" / "releases" / sys.implementation.cache_tag
 """Keeps the code of each commit with its bytecode, because compiling takes longer than most tests."""
-LOCK = Path("bin", "requirements.txt")
-VERSION_2_BEGAN = "protocol_max: int = 2"
 
 
 class NoHistory(Exception):
@@ -32,20 +26,6 @@ def skip(missing: NoHistory) -> NoReturn:
     if os.environ.get("CI"):
         pytest.fail(reason)
     pytest.skip(reason)
-
-
-def version_1(directory: Path) -> str:
-    """Extract the code of protocol version 1 into `directory` and return its PYTHONPATH. May raise `NoHistory`."""
-    began = git("log", "--reverse", "--format=%H", f"-S{VERSION_2_BEGAN}", "--", "protocol/config.py").split()
-    if not began:
-        raise NoHistory("no commit here began protocol version 2")
-    extract_commit(f"{began[0].decode()}^", directory)
-    if (directory / LOCK).read_bytes() == (ROOT / LOCK).read_bytes():
-        return str(directory)
-    environment = {**os.environ, "PEERNODE_PYTHON": sys.executable}
-    subprocess.run([directory / "bin" / "peernode", "version"], env=environment, check=True)
-    (packages,) = (directory / ".venv" / "lib").glob("python*/site-packages")
-    return f"{directory}{os.pathsep}{packages}"
 
 
 def code_of(commit: str, directory: Path) -> str:

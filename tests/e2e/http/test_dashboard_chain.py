@@ -102,7 +102,7 @@ def answered(browser: Browser, path: str, document: object) -> Iterator[None]:
 
 @pytest.mark.long
 def test_a_thousand_shops_take_a_few_rows(site: tuple[HttpClient, Browser], browser: Browser) -> None:
-    """The server has a process for each of 200 tills, as in version 0.5. The responses about shops are imitated."""
+    """The server has a process for each of 200 tills. The responses about shops are imitated."""
     away = {"connected": False, "current": False, "site_problems": [MARKUP], "problem_ms": 10_800_000}
     leaves = [
         leaf_row(f"shop{it}", shop_bridges(f"shop{it}"), **(away if it < 150 else {})) for it in range(1000)

@@ -8,10 +8,8 @@ from contextlib import contextmanager
 
 import pytest
 
-from ...release import SCHEMA_7
 from ...waiting import DEADLINE_S, wait_until
 from ..bridges.running import pause_for
-from ..harness import old_releases
 from ..harness.nat import Internet
 
 IDLE_BYTES_PER_S = 1000
@@ -40,18 +38,14 @@ def is_idle(net: Internet, site: str) -> bool:
 
 
 @pytest.mark.long
-@pytest.mark.parametrize(
-    ("away", "restarts_hub", "old"),
-    [("a", False, ""), ("a", True, ""), ("b", True, ""), ("a", False, "hub"), ("a", False, "b")],
-)
-def test_broadcasts_outlast_an_outage(net: Internet, away: str, restarts_hub: bool, old: str) -> None:
+@pytest.mark.parametrize(("away", "restarts_hub"), [("a", False), ("a", True), ("b", True)])
+def test_broadcasts_outlast_an_outage(net: Internet, away: str, restarts_hub: bool) -> None:
     """Events, an invalidation, a revocation and a `forget` on `a` reach `b`, and the links become idle again.
 
-    The site `away` is offline meanwhile, and the member `old` runs the release 0.4.
+    The site `away` is offline meanwhile.
     """
-    prefix = ("env", f"PYTHONPATH={old_releases.code_of(SCHEMA_7, net.home / 'old')}") if old else ()
     for name in ("hub", "a", "b", "stolen", "gone"):
-        net.spawn(name, prefix=prefix if name == old else ())
+        net.spawn(name)
     net.await_alive()
     for name in ("stolen", "gone"):
         net[name].terminate()

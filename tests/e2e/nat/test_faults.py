@@ -14,11 +14,8 @@ from itertools import count
 import pytest
 
 from ...bench.servers import resident_mib
-from ...release import SCHEMA_6
 from ...waiting import DEADLINE_S, wait_until
-from ..blob_api.content import load, store
 from ..bridges.running import pause_for, repeating
-from ..harness import old_releases
 from ..harness.nat import PORT, PRIVATE, PUBLIC, Internet
 from ..harness.patched_daemon import patched
 from ..sharding.zoned_cluster import is_placed
@@ -237,30 +234,6 @@ def test_no_relay(net: Internet) -> None:
     net.start("hub2")
     create_bank(net, "b")
     assert (net.relay("a", "b"), net.deaths()) == ("hub2", [])
-
-
-@pytest.mark.parametrize("old", ["hub", "c"])
-def test_member_of_release_0_3(net: Internet, old: str) -> None:
-    """Writes, events and blobs reach all sites, and no member dies. New sites commit through a new hub."""
-    prefix = ("env", f"PYTHONPATH={old_releases.code_of(SCHEMA_6, net.home / 'old')}")
-    for name in ("hub", "a", "b", "c"):
-        net.spawn(name, prefix=prefix if name == old else ())
-    for node in net.nodes.values():
-        node.await_ready()
-    net.await_states("hub", dict.fromkeys(net.nodes, "alive"))
-    with no_write_is_lost(net, "a", "b", "c"), net["a"].connect() as a, net["c"].connect() as c:
-        assert {it["name"] for it in a.members() if it["version"] == "0.3.0"} == {old}
-        pause_for(OUTAGE_S)
-        for source, target in ((a, c), (c, a)):
-            with target.subscribe("news") as events:
-                source.publish("news", "1")
-                assert events.hear(DEADLINE_S).data == b"1"
-            store(source, "default", "blob", chunks := [os.urandom(200_000)])
-            target.get("blob", after=source.token())
-            assert load(target, "default", "blob") == chunks
-        if old != "hub":
-            create_bank(net, "b")
-    assert net.deaths() == []
 
 
 def test_hub_behind_a_forwarded_port(net: Internet) -> None:

@@ -11,10 +11,8 @@ import pytest
 
 from peernode.service_keys import Registration, service_prefix
 
-from ...release import SCHEMA_7
 from ...waiting import wait_until
 from ..blob_api.content import load, store
-from ..harness import old_releases
 from ..harness.full_disk import enlarge, fill_up, small_disk
 from ..harness.nat import PRIVATE, Internet
 from .site_writes import await_key, commit, create_bank
@@ -28,11 +26,11 @@ print(*sorted(str(it) for rrset in answer for it in rrset))
 """
 
 
-def restart_office_hub(net: Internet, **prefixes: tuple[str, ...]) -> None:
+def restart_office_hub(net: Internet) -> None:
     """Form a cluster around the hub `office`, and restart that, so that it dials `office2` and is not dialed back."""
     net.spawn_forwarded("office")
     for name in ("office2", "a", "b"):
-        net.spawn(name, prefix=prefixes.get(name, ()))
+        net.spawn(name)
     net.await_alive()
     create_bank(net, "a", "b", "office2")
     net["office"].terminate()
@@ -56,13 +54,9 @@ def why(net: Internet, observer: str, name: str) -> str:
         return next(it["why"] for it in client.members() if it["name"] == name)
 
 
-def old_prefix(net: Internet) -> tuple[str, ...]:
-    return "env", f"PYTHONPATH={old_releases.code_of(SCHEMA_7, net.home / 'old')}"
-
-
 def test_office_machine_cannot_dial_the_hub(net: Internet) -> None:
-    """The hub relays links and blobs between all members, of which one site runs 0.4, and `doctor` passes."""
-    restart_office_hub(net, b=old_prefix(net))
+    """The hub relays links and blobs between all members, and `doctor` passes."""
+    restart_office_hub(net)
     net.await_alive()
     for name in ("a", "b", "office2"):
         with net[name].connect() as client:
@@ -75,25 +69,6 @@ def test_office_machine_cannot_dial_the_hub(net: Internet) -> None:
     assert behind_nat(net, "a") == {"a", "b"}
     report = json.loads(net.command("--socket", str(net["a"].directory / "sock"), "doctor", "--json"))
     assert report["topology"] == {"behind_nat": ["a", "b"], "relays": ["office"]}
-
-
-def test_office_machine_of_release_0_4(net: Internet) -> None:
-    """The hub relays between the sites, and does not claim to relay for a member that cannot connect to it."""
-    restart_office_hub(net, office2=old_prefix(net))
-    for observer, name in (("a", "office2"), ("office2", "a")):
-        wait_until(lambda pair=(observer, name): "no member can relay" in why(net, *pair), what="the reason")
-    net.await_states("a", {"b": "alive"})
-    commit(net, "b")
-    assert behind_nat(net, "a") == {"a", "b"}
-
-
-def test_hub_of_release_0_4(net: Internet) -> None:
-    """An old hub relays between today's sites."""
-    net.spawn("hub", prefix=old_prefix(net))
-    net.start("a", "b")
-    create_bank(net, "a", "b", "hub")
-    with net["b"].connect() as b:
-        b.put("k", "1", acks=2)
 
 
 def test_site_catches_up_past_a_full_hub(net: Internet) -> None:

@@ -65,7 +65,7 @@ def test_a_node_that_never_had_the_events_reports_their_loss(tmp_path):
 @pytest.mark.slow
 @pytest.mark.parametrize(("params", "expected"), [({}, []), ({"positions": True}, [0])])
 def test_a_stopping_node_sends_a_position_only_on_request(tmp_path, params, expected):
-    """A program that was written for version 0.5 takes every `lagged` for a loss."""
+    """A program that does not ask for positions takes every `lagged` for a loss."""
     with daemons_in(tmp_path) as daemons:
         daemon = daemons("a").start()
         with daemon.connect() as node, socket.socket(socket.AF_UNIX) as sock:

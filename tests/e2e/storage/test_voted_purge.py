@@ -4,8 +4,6 @@ from __future__ import annotations
 
 import pytest
 
-from ...release import SCHEMA_6
-from ...release.released import released, released_code
 from ...soak.store_growth import tombstone_gc_prefix
 from ...soak.voted_purge import cycle, keys_of
 from ...waiting import wait_until
@@ -76,23 +74,3 @@ def test_a_deleted_lock_still_shows_that_the_keyspace_is_established(daemons):
     with first.start(prefix=tombstone_gc_prefix(KEPT, 1.0, LACKS_MAJORITY)).connect() as node:
         daemons.await_links()
         cycle(node, "lock", b"next")
-
-
-@pytest.mark.long
-@pytest.mark.slow
-def test_nothing_is_purged_while_a_member_runs_0_3(daemons, tmp_path_factory):
-    """The tombstones of `lww` go, and those of a coordinated keyspace stay until the member is upgraded."""
-    first, _ = start(daemons, "a", "b")
-    with released(released_code(SCHEMA_6, tmp_path_factory)):
-        old = daemons("c").start("--seed", first.address)
-    daemons.await_links()
-    with first.connect() as node:
-        node.create_keyspace("coordinated", "coordinated")
-        for keyspace, count in (("coordinated", KEPT), ("default", 3 * KEPT)):
-            for number in range(count):
-                cycle(node, keyspace, b"passing%d" % number)
-        wait_until(lambda: tombstones(node) <= 2 * KEPT, what="the purge of the lww keyspace")
-        assert tombstones(node) > KEPT + KEPT // 4
-        old.terminate()
-        old.start(prefix=PREFIX)
-        wait_until(lambda: tombstones(node) <= KEPT + KEPT // 4, what="the purge after the upgrade")
