@@ -200,6 +200,7 @@ def test_doctor_blames_no_firewall_for_a_mapped_address(
     def row(name: str, **dials: str) -> Any:
         member = {"name": name, "id": name, "state": "alive", "version": "0.5.0", "address": f"{name}:7755"}
         report = {"concerns": [], "dials": dials, "is_here": is_here, "hosts": []}
+        report["dial_failures"] = {peer: "other" for peer, error in dials.items() if error}
         return member | {"aliases": aliases, "behind_nat": False}, NO_PATHS | report
 
     (found,) = merge_findings([row("hub"), row("a", hub=""), row("b", hub="no answer")])

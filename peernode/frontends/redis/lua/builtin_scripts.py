@@ -1,8 +1,7 @@
 """Python versions of the scripts of common lock, cache and rate limit packages, for nodes that have no Lua.
 
-Version 0.1.0 ran exactly these scripts without Lua, so they must keep working where lupa cannot be installed. They
-are recognized by `Script.fingerprint`. Like a Lua script, each one only calls commands, so it also works on keys
-that are cluster locks.
+These scripts must work even where lupa cannot be installed. They are recognized by `Script.fingerprint`. Like a Lua
+script, each one only calls commands, so it also works on keys that are cluster locks.
 """
 
 from __future__ import annotations
