@@ -433,7 +433,11 @@ def test_a_node_started_by_hand_is_taken_over(cluster: LocalCluster, tmp_path: P
         with pytest.raises(ClusterError, match="n2 was started by hand, so its links cannot be cut"):
             cluster.cut("n1", "n2")
         assert blocked_peers(cluster) == [[], []]
-        assert json.loads((tmp_path / "dev" / "n1" / "faults.json").read_text()) == {"deaf_to": []}
+        assert json.loads((tmp_path / "dev" / "n1" / "faults.json").read_text()) == {
+            "deaf_to": [],
+            "loses": {},
+            "late_ms": {},
+        }
 
         cluster.down(purge=True)
         assert by_hand.wait() == 0
