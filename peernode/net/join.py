@@ -44,7 +44,7 @@ from peernode.protocol.identity.tickets import (
     ticket_signature,
 )
 from peernode.protocol.types import CertificateChains, NodeId
-from peernode.protocol.versions import PROTOCOL_MAX
+from peernode.protocol.versions import PROTOCOL_MAX, PROTOCOL_MIN
 from peernode.protocol.wire.frames import FrameDecoder, FrameKind, frame
 
 from ..limits import JOIN_ATTEMPT_S
@@ -131,6 +131,15 @@ async def join(
         raise TicketRefused(f"{address}: {violation.detail}") from None
 
 
+def too_old_reason(node: str, protocol_max: int) -> str:
+    """Return why a join with `node` is refused before the ticket is spent. A joiner may state no version, as 0."""
+    spoken = f"protocol {protocol_max}" if protocol_max else "an old protocol"
+    return (
+        f"{node} speaks {spoken}, and the other end needs {PROTOCOL_MIN}: "
+        "upgrade it to peernode 1.0 first, and join again with the same ticket"
+    )
+
+
 async def _request_chains(
     stream: TlsStream, ticket: Ticket, key: NodeKey, nonce: bytes, as_client: bool, any_member: bool
 ) -> JoinResult:
@@ -144,6 +153,8 @@ async def _request_chains(
     is_issuer = id_of(ticket.secret, NodeId(public_key_of(certificate))) == ticket.ticket_id
     if not (is_issuer or as_client or any_member):
         raise NotTheIssuer("this member did not create this ticket")
+    if challenge.protocol_max < PROTOCOL_MIN and not as_client:
+        raise TicketRefused(too_old_reason("the member", challenge.protocol_max))
     signature = ticket_signature(ticket.secret, request, challenge.nonce, certificate)
     await messages.send(encode(replace(request, protocol_max=PROTOCOL_MAX, ticket_signature=signature)))
     response = decode_response(await messages.receive())

@@ -19,5 +19,6 @@ COMMITS = SCHEMA_3, SCHEMA_4, SCHEMA_5, SCHEMA_6, SCHEMA_7, PROTOCOL_8, PROTOCOL
 
 NEWEST = COMMITS[-1]
 
-BEFORE_0_3 = (SCHEMA_3, SCHEMA_4, SCHEMA_5)
-"""The releases without the journal, blobs, users and sharded keyspaces."""
+
+OLDEST_PEER = VERSION_1_0
+"""The oldest release whose nodes, leaves and bridges run beside today's. Of earlier ones, only the data counts."""

@@ -7,21 +7,18 @@ import sys
 from contextlib import nullcontext
 from pathlib import Path
 
-import pytest
-
 from ..e2e.harness.daemons import Daemon, environment
 from ..waiting import wait_until
-from . import SCHEMA_5
-from .released import released, released_code
+from .released import released, upgrade_together
 
 DEADLINE_S = 60.0
 
 
 class Machine:
-    """A daemon and one bridge. Both run the released code until `upgrade` is called."""
+    """A daemon and one bridge. The bridge runs `code`, a PYTHONPATH, or today's code if that is empty."""
 
     def __init__(self, daemon: Daemon, code: str) -> None:
-        self.daemon, self._code = daemon, code
+        self.daemon, self.code = daemon, code
         self.directory = daemon.home / f"{daemon.name}-files"
         self.directory.mkdir(exist_ok=True)
         self.log = daemon.home / f"{daemon.name}-bridge.log"
@@ -32,7 +29,7 @@ class Machine:
         if arguments:
             self._arguments = [*map(str, arguments)]
         command = [sys.executable, *program, "--node", self.daemon.name, *self._arguments]
-        with released(self._code) if self._code else nullcontext(), self.log.open("a") as log:
+        with released(self.code) if self.code else nullcontext(), self.log.open("a") as log:
             self.bridge = subprocess.Popen(command, stdout=log, stderr=log, env=environment(self.daemon.home))
 
     def stop_bridge(self) -> None:
@@ -44,12 +41,6 @@ class Machine:
             self.bridge.kill()
             self.bridge.wait()
 
-    def upgrade(self) -> None:
-        """Restart the daemon with today's code. The bridge must be down, and will start with today's code too."""
-        assert self.daemon.terminate() == 0
-        self._code = ""
-        self.daemon.start(listen=self.daemon.address)
-
     def versions(self, keyspace: str, containing: bytes) -> dict[bytes, str]:
         """Return the version of each matching key. A key gets a new version whenever it is written."""
         with self.daemon.connect() as node:
@@ -58,9 +49,11 @@ class Machine:
         return found
 
 
-@pytest.fixture
-def machines(daemons, tmp_path_factory):
-    yield from released_machines(daemons, released_code(SCHEMA_5, tmp_path_factory))
+def upgrade(*machines: Machine) -> None:
+    """Restart the daemons together with today's code. Their bridges will start with today's code too."""
+    upgrade_together(*(machine.daemon for machine in machines))
+    for machine in machines:
+        machine.code = ""
 
 
 def released_machines(daemons, code: str):

@@ -10,13 +10,25 @@ from pathlib import Path
 
 import pytest
 
+from ..e2e.harness.daemons import Daemon
 from ..e2e.harness.old_releases import NoHistory, extract_commit, skip
 from . import COMMITS, NEWEST
 
 
-def release_cases() -> list[object]:
-    """Return a test parameter for each release. All but the newest are left to the long run."""
-    return [pytest.param(commit, marks=[] if commit == NEWEST else pytest.mark.long) for commit in COMMITS]
+def release_cases(since: str = COMMITS[0]) -> list[object]:
+    """Return a test parameter for each release from `since` on. All but the newest are left to the long run."""
+    commits = COMMITS[COMMITS.index(since) :]
+    return [pytest.param(commit, marks=[] if commit == NEWEST else pytest.mark.long) for commit in commits]
+
+
+def upgrade_together(*nodes: Daemon) -> None:
+    """Stop all `nodes`, and only then start them with today's code, at their former addresses."""
+    for node in nodes:
+        assert node.terminate() == 0
+    for node in nodes:
+        node.launch(listen=node.address)
+    for node in nodes:
+        node.await_ready()
 
 
 def released_code(commit: str, directories: pytest.TempPathFactory) -> str:

@@ -1,10 +1,13 @@
-"""The recorded offer of each release."""
+"""The recorded offer of each release since 1.0."""
 
 from __future__ import annotations
 
 import json
 from pathlib import Path
 
-from . import COMMITS
+from . import COMMITS, OLDEST_PEER
 
-SNAPSHOTS = {it: json.loads(Path(__file__).with_name(f"offer-{it}.json").read_text()) for it in COMMITS}
+SNAPSHOTS = {
+    it: json.loads(Path(__file__).with_name(f"offer-{it}.json").read_text())
+    for it in COMMITS[COMMITS.index(OLDEST_PEER) :]
+}

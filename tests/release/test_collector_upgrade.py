@@ -9,7 +9,7 @@ import pytest
 from ..e2e.bridges.keep import dump, write
 from ..e2e.harness.daemons import environment
 from . import PROTOCOL_8
-from .bridged_machines import await_contents, released_machines
+from .bridged_machines import await_contents, released_machines, upgrade
 from .released import released_code
 
 pytestmark = [pytest.mark.slow, pytest.mark.long]
@@ -54,7 +54,9 @@ def test_a_collector_adopts_a_copy_and_its_history(machines):
     server.stop_bridge()
     inode, (period,) = copy.stat().st_ino, sql("history", copy)
 
-    server.upgrade()
+    shop.stop_bridge()
+    upgrade(shop, server)
+    shop.start_bridge()
     server.start_bridge("sql", "keep", server.directory, "-k", "till/*", "--receive-only")
     commit("INSERT INTO sale VALUES ('tea')")
     server.stop_bridge()

@@ -1,4 +1,4 @@
-"""The public interface is compatible with every release, and each kind of breaking change is detected."""
+"""The public interface is compatible with every release since 1.0, and each kind of breaking change is detected."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from . import NEWEST, SCHEMA_3
+from . import NEWEST, VERSION_1_0
 from .compatibility import breaking_changes
 from .differences import LOSSES
 from .record import SECTIONS
@@ -19,7 +19,7 @@ from .snapshots import SNAPSHOTS
     "part", [pytest.param(it, marks=pytest.mark.slow) if it == "answers" else it for it in SECTIONS]
 )
 def test_released_interface_has_no_breaking_changes(part: str, tmp_path: Path) -> None:
-    """The interface of every release still exists. List intended changes in differences.py, with a reason."""
+    """The interface of every release since 1.0 still exists. List intended changes in differences.py, with a reason."""
     today = SECTIONS[part](tmp_path)
     lost = [
         f"{loss} (since {commit})"
@@ -121,7 +121,7 @@ def test_additions_are_compatible() -> None:
 
 
 def part_at(place: str) -> Any:
-    section = SNAPSHOTS[SCHEMA_3]
+    section = SNAPSHOTS[VERSION_1_0]
     for name in place.split(" > "):
         section = section[name]
     return section

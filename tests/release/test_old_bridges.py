@@ -1,8 +1,9 @@
 """Today's `files`, `sql keep` and `sql sync` continue from the state that the released bridges left behind.
 
-Each test runs released bridges on two released daemons, and then upgrades the machines. Changes made while a bridge
-is down show whether its state was understood: a bridge without state would restore deleted items, report edits as
-conflicts, or send everything again. The tests observe only files, rows, keys and JSON output, never message texts.
+Each test runs released bridges on two released daemons, and then upgrades the machines: one by one from 1.0,
+and all at once from an earlier release. Changes made while a bridge is down show whether its state was understood:
+a bridge without state would restore deleted items, report edits as conflicts, or send everything again. The tests
+observe only files, rows, keys and JSON output, never message texts.
 """
 
 from __future__ import annotations
@@ -19,20 +20,40 @@ import pytest
 
 from ..e2e.redis.servers import require_program
 from ..waiting import wait_until
-from . import SCHEMA_5
-from .bridged_machines import DEADLINE_S, Machine, await_contents, files_in, machines
-from .released import released, released_code
-
-__all__ = ["machines"]
+from . import OLDEST_PEER, SCHEMA_5
+from .bridged_machines import DEADLINE_S, Machine, await_contents, files_in, released_machines, upgrade
+from .released import release_cases, released_code
 
 pytestmark = pytest.mark.slow
+
+
+@pytest.fixture(params=release_cases(since=SCHEMA_5))
+def commit(request):
+    return request.param
+
+
+@pytest.fixture
+def machines(daemons, commit, tmp_path_factory):
+    yield from released_machines(daemons, released_code(commit, tmp_path_factory))
+
+
+@pytest.fixture
+def steps(machines, commit):
+    """The groups of machines that are upgraded together, in order."""
+    return [[machine] for machine in machines] if commit == OLDEST_PEER else [machines]
+
+
+def cross_versions(a: Machine, b: Machine) -> None:
+    """Give `a` today's bridge on its released daemon, and `b` the released bridge on today's daemon."""
+    code = b.code
+    upgrade(b)
+    a.code, b.code = "", code
 
 
 # files
 
 
-@pytest.mark.long
-def test_files_continues_through_a_rolling_upgrade(machines):
+def test_files_continues_through_an_upgrade(machines, steps):
     """Offline edits and deletes arrive, no conflict file appears, and unchanged files are not sent again."""
     a, b = machines
     directories = a.directory, b.directory
@@ -54,25 +75,45 @@ def test_files_continues_through_a_rolling_upgrade(machines):
         expected[name] = text
 
     before = untouched()
-    for upgraded, other in ((a, b), (b, a)):
-        name = upgraded.daemon.name
-        upgraded.stop_bridge()
-        write(upgraded, f"edit-{name}", "edited while down")
-        write(upgraded, f"new-{name}", "created while down")
-        (upgraded.directory / f"delete-{name}").unlink()
-        del expected[f"delete-{name}"]
-        write(other, "live", f"edited while {name} was down")
-        upgraded.upgrade()
-        upgraded.start_bridge()
+    for group in steps:
+        for machine in group:
+            machine.stop_bridge()
+        for machine in group:
+            name = machine.daemon.name
+            write(machine, f"edit-{name}", "edited while down")
+            write(machine, f"new-{name}", "created while down")
+            (machine.directory / f"delete-{name}").unlink()
+            del expected[f"delete-{name}"]
+        write(a if b in group else b, "live", f"edited while {name} was down")
+        upgrade(*group)
+        for machine in group:
+            machine.start_bridge()
         await_contents(files_in, directories, expected)
-        write(upgraded, "live", f"edited by today's bridge on {name}")
+        write(machine, "live", f"edited by today's bridge on {name}")
         await_contents(files_in, directories, expected)
     assert before == untouched()
 
 
+@pytest.mark.parametrize("commit", [OLDEST_PEER])
+def test_files_runs_on_a_daemon_of_the_other_version(machines):
+    """Small and large files, and deletes, travel in both directions."""
+    cross_versions(*machines)
+    directories = [machine.directory for machine in machines]
+    for machine in machines:
+        machine.start_bridge("files", machine.directory)
+    for directory in directories:
+        expected = {"small": directory.name, "large": directory.name * 100_000}
+        for name, text in expected.items():
+            (directory / name).write_text(text)
+        await_contents(files_in, directories, expected)
+        (directory / "small").unlink()
+        await_contents(files_in, directories, {"large": expected["large"]})
+
+
 @pytest.mark.long
+@pytest.mark.parametrize("commit", [SCHEMA_5])
 def test_files_recognizes_a_backup_that_was_restored_during_the_upgrade(machines):
-    """The upgraded file bridge recognizes a restored backup, and converges with the released bridge.
+    """The upgraded file bridge recognizes a restored backup.
 
     The released state database has neither the birth times nor the earlier contents of files.
     """
@@ -91,14 +132,17 @@ def test_files_recognizes_a_backup_that_was_restored_during_the_upgrade(machines
     (a.directory / "revoked").unlink()
     await_contents(files_in, directories, later)
 
+    a.stop_bridge()
     b.stop_bridge()
-    b.upgrade()
+    upgrade(a, b)
+    a.start_bridge()
     shutil.rmtree(b.directory)
     subprocess.run(["tar", "xf", "backup.tar"], cwd=b.directory.parent, check=True)
     b.start_bridge()
     await_contents(files_in, directories, later | {"edited.conflict-b": "first"})
 
 
+@pytest.mark.parametrize("commit", [SCHEMA_5])
 def test_files_deletes_nothing_if_a_volume_is_missing_after_the_upgrade(machines):
     """An empty directory left by a missing volume deletes no files, although the released state lists no mounts."""
     a, b = machines
@@ -109,8 +153,10 @@ def test_files_deletes_nothing_if_a_volume_is_missing_after_the_upgrade(machines
     for machine in machines:
         machine.start_bridge("files", machine.directory)
     await_contents(files_in, directories, expected)
+    a.stop_bridge()
     b.stop_bridge()
-    b.upgrade()
+    upgrade(a, b)
+    a.start_bridge()
     (b.directory / "certs").rename(b.directory.with_name("volume"))
     (b.directory / "certs").mkdir()
     b.start_bridge()
@@ -196,8 +242,7 @@ def test_sql_keep_continues_after_both_machines_are_upgraded(machines):
     standby = two.with_name("same-file")
     standby.hardlink_to(two)  # a new first copy would be another file
 
-    for machine in machines:
-        machine.upgrade()
+    upgrade(a, b)
     a.start_bridge()
     await_writer(a)
     b.start_bridge()
@@ -212,15 +257,19 @@ def test_sql_keep_continues_after_both_machines_are_upgraded(machines):
     assert ([published], []) == ([items_in(it) for it in saved_files(a)], saved_files(b))
 
 
-@pytest.mark.long
-def test_sql_keep_fails_over_between_a_released_bridge_and_todays(machines):
+@pytest.mark.parametrize("commit", [OLDEST_PEER])
+@pytest.mark.parametrize("is_crossed", [False, True], ids=["own daemons", "crossed daemons"])
+def test_sql_keep_fails_over_between_a_released_bridge_and_todays(machines, is_crossed):
     """The released and the current `sql keep` each take over from the other, and neither saves a `.lost` file."""
     a, b = machines
+    if is_crossed:
+        cross_versions(b, a)
     one, two, expected = start_keep(a, b)
     pages = a.versions("app", b"page/")
-    b.stop_bridge()
-    b.upgrade()
-    b.start_bridge()
+    if not is_crossed:
+        b.stop_bridge()
+        upgrade(b)
+        b.start_bridge()
     change(one, expected, edited="by the released writer", deleted=None)
     await_contents(items_in, [two], expected)
 
@@ -234,52 +283,10 @@ def test_sql_keep_fails_over_between_a_released_bridge_and_todays(machines):
     assert saved_files(a) + saved_files(b) == []
 
 
-@pytest.mark.long
-def test_sql_keep_uses_a_base_image_only_after_the_last_upgrade(machines, daemons, tmp_path_factory):
-    """A released standby receives large changes. Later, a released bridge refuses the image and keeps its file.
-
-    When a released node joins, the writer returns to the released format.
-    """
-    a, b = machines
-    small_bases = ("-m", "tests.e2e.bridges.mutants", "small_bases")
-    one, two, expected = a.directory / "app.db", b.directory / "app.db", {}
-    execute(one, ITEMS, "CREATE TABLE large AS SELECT randomblob(400000) AS it")
-    change(one, expected, edited="first")
-    a.upgrade()
-    a.start_bridge("sql", "keep", one, "--keyspace", "app", "--ttl", "1m", program=small_bases)
-    b.start_bridge("sql", "keep", two, "--keyspace", "app")
-    await_contents(items_in, [two], expected)
-    b.stop_bridge()
-    b.upgrade()
-    before = dict(expected)
-    change(one, expected, edited="on a base image")
-    with b.daemon.connect() as node:
-        wait_until(
-            lambda: b"generation" in node.get("head", keyspace="app").value, DEADLINE_S, "a base image"
-        )
-
-    with released(released_code(SCHEMA_5, tmp_path_factory)):
-        b.start_bridge()
-    assert (b.bridge.wait(DEADLINE_S), items_in(two)) == (2, before)
-    b.start_bridge(program=small_bases)
-    await_contents(items_in, [two], expected)
-    assert saved_files(b) == []
-
-    b.stop_bridge()
-    two.unlink()
-    with released(released_code(SCHEMA_5, tmp_path_factory)), b.daemon.connect() as node:
-        daemons("c").start("--seed", a.daemon.address)
-        wait_until(
-            lambda: b"generation" not in node.get("head", keyspace="app").value, DEADLINE_S, "page keys"
-        )
-        b.start_bridge()
-    await_contents(items_in, [two], expected)
-
-
 # sql sync
 
 
-@pytest.fixture(params=["SQLite", "PostgreSQL"])
+@pytest.fixture(params=["SQLite", pytest.param("PostgreSQL", marks=pytest.mark.long)])
 def first_database(request, tmp_path):
     if request.param == "SQLite":
         yield tmp_path / "first.db"
@@ -293,8 +300,21 @@ def first_database(request, tmp_path):
         yield server.database()
 
 
-@pytest.mark.long
-def test_sql_sync_continues_through_a_rolling_upgrade(first_database, machines, daemons):
+@pytest.mark.parametrize("commit", [OLDEST_PEER])
+def test_sql_sync_runs_on_a_daemon_of_the_other_version(machines):
+    """Inserts, updates and deletes travel in both directions."""
+    cross_versions(*machines)
+    addresses, expected = [machine.directory / "app.db" for machine in machines], {}
+    for machine, address in zip(machines, addresses, strict=True):
+        execute(address, ITEMS)
+        machine.start_bridge("sql", "sync", address, "--table", "item")
+    for address in addresses:
+        for mark in (address.parent.name, None):
+            change(address, expected, edited=address.parent.name, passing=mark)
+            await_contents(items_in, addresses, expected)
+
+
+def test_sql_sync_continues_through_an_upgrade(first_database, machines, steps, daemons):
     """Changes logged by the released triggers arrive, conflicts stay listed, and other rows are not sent again."""
     a, b = machines
     addresses = {a: first_database, b: b.directory / "second.db"}
@@ -331,22 +351,28 @@ def test_sql_sync_continues_through_a_rolling_upgrade(first_database, machines, 
         )
         return {it["key"][0] for it in json.loads(done.stdout)["differences"] if it["key"]}
 
-    for upgraded, other in ((a, b), (b, a)):
-        name = upgraded.daemon.name
-        upgraded.stop_bridge()
-        offline = {
-            f"edit_{name}": "edited while down",
-            f"new_{name}": "inserted while down",
-            f"delete_{name}": None,
-        }
-        change(addresses[upgraded], expected, **offline, **dict.fromkeys(bulk[upgraded]))
-        change(addresses[other], expected, live=f"edited while {name} was down")
-        upgraded.upgrade()
-        waiting = {*offline, *bulk[upgraded], "live"}
+    for group in steps:
+        waiting = {"live"}
+        for machine in group:
+            machine.stop_bridge()
+        for upgraded in group:
+            name = upgraded.daemon.name
+            offline = {
+                f"edit_{name}": "edited while down",
+                f"new_{name}": "inserted while down",
+                f"delete_{name}": None,
+                **dict.fromkeys(bulk[upgraded]),
+            }
+            change(addresses[upgraded], expected, **offline)
+        waiting |= offline.keys()
+        writer = next((machine for machine in machines if machine not in group), upgraded)
+        change(addresses[writer], expected, live=f"edited while {name} was down")
+        upgrade(*group)
         wait_until(
             lambda it=upgraded, keys=waiting: differing(it) == keys, DEADLINE_S, "verify to read old state"
         )
-        upgraded.start_bridge()
+        for machine in group:
+            machine.start_bridge()
         await_contents(items_in, addresses.values(), expected)
         change(addresses[upgraded], expected, live=f"edited by the new bridge on {name}")
         execute(addresses[upgraded], f"UPDATE item SET id = 'moved_{name}' WHERE id = 'new_{name}'")

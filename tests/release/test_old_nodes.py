@@ -1,24 +1,18 @@
-"""The current code opens the data directories of released nodes, and forms a cluster with such nodes."""
+"""The current code opens the data directories and the backups of every release, also those of a whole cluster."""
 
 from __future__ import annotations
 
-from base64 import urlsafe_b64decode
 from pathlib import Path
-from uuid import uuid4
 
 import pytest
-from msgpack import unpackb
 
-from peernode.client import Client, Conflict, PeernodeError
-from peernode.protocol.replica.vector_checkpoints import CHECKPOINT_LINEAGE
-from peernode.version import VERSION
+from peernode.client import Client
 
-from ..e2e.harness.clusters import value
 from ..e2e.harness.daemons import Daemon, Daemons
-from ..e2e.harness.patched_daemon import patched
-from ..waiting import DEADLINE_S, wait_until
-from . import SCHEMA_3, SCHEMA_4, SCHEMA_5, VERSIONS
-from .released import release_cases, released, released_code
+from ..waiting import wait_until
+from . import SCHEMA_3, SCHEMA_4
+from .exchanges import check_exchange, reaches_all
+from .released import release_cases, released, released_code, upgrade_together
 from .scanning import scan_all
 
 HOUR_MS = 3_600_000
@@ -115,10 +109,7 @@ def test_released_exports_and_unnamed_keyspaces_still_work(
 @pytest.mark.parametrize("commit", [SCHEMA_4])
 @pytest.mark.slow
 def test_counters_survive_the_upgrade_and_a_backup_is_kept(daemons: Daemons, then: str) -> None:
-    """Counters and their resets survive the upgrade, and an old node that joins reads the later changes.
-
-    The old code rejects the migrated database, and the log names the backup for a downgrade.
-    """
+    """Counters and their resets survive the upgrade, and the log names the copy of the old database."""
     a = daemons("a")
     with released(then):
         with a.start().connect() as node:
@@ -134,16 +125,7 @@ def test_counters_survive_the_upgrade_and_a_backup_is_kept(daemons: Daemons, the
         node.put("visits", "100")
         node.delete("reset")
         assert node.incr("visits", 2) == 102
-        with released(then), daemons("b").start("--seed", a.address).connect() as old:
-            shown = {item.key: item.value for item in old.scan()}
-            assert shown == {b"visits": b"102", b"deleted": b"1", b"limit": b"41"}
-            assert old.incr("visits") == 103
-        wait_until(lambda: value(node, "visits") == b"103")
-    a.terminate()
-    with released(then):
-        a.launch()
-        assert a.wait() != 0
-    assert "saved the previous database as store.sqlite.v4" in a.log.read_text()
+    assert "store.sqlite.v4" in a.log.read_text() and (a.directory / "store.sqlite.v4").exists()
 
 
 CONTENT = {
@@ -154,7 +136,7 @@ CONTENT = {
 }
 
 
-def fill(node: Client) -> None:
+def fill(node: Client, voters: list[str] | None = None) -> None:
     """Write the sample keys of `CONTENT`, some deleted and expired keys, and two more keyspaces."""
     node.put_many((key, value) for key, value in CONTENT.items() if key.startswith(b"many/"))
     node.put("for an hour", "v", ttl=3600)
@@ -165,7 +147,7 @@ def fill(node: Client) -> None:
     node.delete("deleted")
     node.create_keyspace("notes")
     node.put("k", "v", keyspace="notes")
-    node.create_keyspace("bank", "coordinated")
+    node.create_keyspace("bank", "coordinated", voters=voters)
     node.put("alice", "100", keyspace="bank")
     with node.transaction("bank") as t:
         t.put("alice", str(int(t.get("alice") or b"") - 30))
@@ -174,183 +156,77 @@ def fill(node: Client) -> None:
     node.delete("carol", keyspace="bank")
 
 
-# Mixed-version clusters
+# Whole clusters
 
 
 @pytest.mark.slow
-def test_old_and_new_nodes_are_one_cluster(daemons: Daemons, commit: str, then: str) -> None:
-    """Writes, events, transactions, locks, tags and catch-up work across versions, and after an upgrade."""
-    old, a, b = nodes = [daemons(name) for name in ("old", "a", "b")]
+def test_cluster_is_stopped_and_upgraded_all_at_once(daemons: Daemons, then: str) -> None:
+    """Two of three voters suffice, though the third one's record names its old version. It then catches up."""
+    keyspaces = "default", "notes", "bank"
+
+    def contents(daemon: Daemon) -> list[object]:
+        with daemon.connect() as node:
+            return [scan_all(node, name) for name in keyspaces]
+
     with released(then):
-        old.start()
-    for node in (a, b):
-        node.start("--seed", old.address)
-    wait_until(lambda: all(reaches_all(node) for node in nodes))
-    with old.connect() as node:
-        voters = node.create_keyspace("bank", "coordinated", voters=["old", "a", "b"])["voters"]
-    assert len(voters) == 3
+        a, b, late = nodes = daemons.start(("a", "b", "late"))
+    wait_until(lambda: all(map(reaches_all, nodes)))
     with a.connect() as node:
-        node.set_tags({"zone": "b"})
-    wait_until(lambda: tags(old, "a") == {"zone": "b"})
+        fill(node, voters=["a", "b", "late"])
+        fence = node.acquire("job", ttl=0.5).fence
+        wait_until(lambda: node.get("for a moment") is None and node.get("carol", keyspace="bank") is None)
+    wait_until(lambda: contents(a) == contents(b) == contents(late), what="equal replicas")
+    before = contents(a)
+    late.kill()
 
-    check_exchange(old, a)
-    check_exchange(b, old)
-    if commit == SCHEMA_3:
-        check_new_features_rejected(a, because_of=old)
-    with released(then):
-        restart(old, others=(a, b))
-    restart(a, others=(old, b))
-    restart(old, others=(a, b))  # upgrades the node to the current code
-    check_exchange(old, a)
-    wait_until(lambda: len({digest(node) for node in nodes}) == 1)
+    upgrade_together(a, b)
+    for daemon in (a, b):
+        wait_until(lambda it=daemon: it.state_of("a") == it.state_of("b") == "alive")
+        daemon.await_serving()
+        assert contents(daemon) == before
+    with b.connect() as node:
+        assert node.acquire("job", ttl=0.5, wait=10).fence > fence
+        node.put("missed", "v", acks=1)
+        node.incr("visits")
+        node.call("kv.put_members", key="hash", type="hash", members=[{"name": "field", "value": "v"}])
+        with node.transaction("bank") as t:
+            t.put("bob", str(int(t.get("bob") or b"") + 1))
 
-
-@pytest.mark.parametrize("commit", [SCHEMA_4, SCHEMA_5])
-@pytest.mark.slow
-def test_counters_and_tokens_work_across_versions(daemons: Daemons, then: str) -> None:
-    """Old and new nodes share counters and session tokens, and an ephemeral key disappears on both."""
-    old, a = daemons("old"), daemons("a")
-    with released(then):
-        old.start()
-    a.start("--seed", old.address)
-    with old.connect() as there, a.connect() as here:
-        for key, (one, other) in {"begun there": (there, here), "begun here": (here, there)}.items():
-            assert (one.incr(key), one.touch(key, 3600)) == (1, True)
-            assert other.get(key, after=one.token()).value == b"1"
-            assert other.incr(key, 2) == 3
-            assert one.get(key, after=other.token()).value == b"3"
-        with a.connect() as holder:
-            holder.call("kv.put", key="service", value="v", acks=1, **{"while": "connection"})
-        wait_until(lambda: there.get("service") is None)
-        old.terminate()
-        old.start()
-        assert [there.incr(key) for key in ("begun there", "begun here")] == [4, 4]
-        assert all(item.expires_in_ms for item in there.scan())
+    late.start(listen=late.address)
+    wait_until(lambda: all(map(reaches_all, nodes)))
+    with late.connect() as node:
+        assert node.get("bob", keyspace="bank", level="quorum").value == b"31"
+        node.release(node.acquire("job", wait=10))
+    check_exchange(a, late)
+    wait_until(lambda: contents(a) == contents(b) == contents(late), what="equal replicas")
+    for daemon in nodes:
+        with daemon.connect() as node:
+            wait_until(lambda it=node: it.health()["healthy"], what=f"{daemon.name} to be healthy")
+        assert "store.loss" not in daemon.log.read_text()
 
 
-CHECKPOINT_AT_ONCE = """
-import msgspec
-from peernode.daemon import serve
-config_of = serve.config_of
-serve.config_of = lambda setup: msgspec.structs.replace(config_of(setup), checkpoint_origins_min=1)
-"""
-
-
-@pytest.mark.parametrize("commit", [SCHEMA_3, SCHEMA_4])
-@pytest.mark.long
-def test_old_node_joins_a_cluster_with_vector_checkpoints(daemons: Daemons, then: str) -> None:
-    """An old node stores and forwards version vector checkpoints without understanding them."""
-    a, gone, old, b = (daemons(name) for name in ("a", "gone", "old", "b"))
-    a.start(prefix=patched(CHECKPOINT_AT_ONCE))
-    with gone.start("--seed", a.address).connect() as node:
-        node.put("k", "v", acks=1)
-    gone.terminate()
-    with a.connect() as node:
-        wait_until(
-            lambda: (
-                CHECKPOINT_LINEAGE in [lineage for _, lineage, _ in unpackb(urlsafe_b64decode(node.token()))]
-            )
-        )
-        with released(then):
-            old.start("--seed", a.address)
-        node.put("later", "v")
-        with old.connect() as there:
-            assert there.get("later", after=node.token()).value == b"v"
-            assert (scan_all(there), there.keyspaces()) == (scan_all(node), [])
-            wait_until(lambda: there.health()["healthy"] and there.status()["keys"] == 2)
-        a.terminate()
-    with b.start("--seed", old.address).connect() as node:
-        assert scan_all(node).keys() == {b"k", b"later"}
-
-
-def check_new_features_rejected(node: Daemon, because_of: Daemon) -> None:
-    """Assert that writes which the older node would misread fail with an error that names that node."""
-    with node.connect() as client:
-        client.put("session", "s", ttl=60)
-        for ask in (
-            lambda: client.touch("session", 60),
-            lambda: client.incr("visits"),
-            lambda: client.put("service", "s", while_alive=True),
-        ):
-            with pytest.raises(PeernodeError, match=f"^{because_of.name} .*older peernode version"):
-                ask()
-
-
-def reaches_all(node: Daemon) -> bool:
-    with node.connect() as client:
-        members = client.members()
-    return len(members) == 3 and all(member["state"] == "alive" and member["reached"] for member in members)
-
-
-def tags(node: Daemon, name: str) -> dict[str, str]:
-    """Return the tags of the member `name`, as seen by `node`."""
-    with node.connect() as client:
-        return next(member["tags"] for member in client.members() if member["name"] == name)
-
-
-def digest(node: Daemon) -> str:
-    with node.connect() as client:
-        return client.status()["digest"]
-
-
-def check_exchange(one: Daemon, other: Daemon) -> None:
-    """Assert that writes, events, transactions and locks work in both directions between two nodes."""
-    for here, there in ((one, other), (other, one)):
-        with here.connect() as writer, there.connect() as reader, reader.subscribe("news") as news:
-            writer.put("shared", here.name)
-            wait_until(lambda r=reader, name=here.name: value(r, "shared") == name.encode())
-            writer.delete("shared")
-            wait_until(lambda r=reader: value(r, "shared") is None)
-            writer.publish("news", here.name)
-            event = news.hear(DEADLINE_S)
-            assert event is not None and (event.data, event.origin) == (here.name.encode(), here.name)
-
-            with writer.transaction("bank") as t:
-                t.put("shared", here.name)
-            assert [item and item.value for item in reader.snapshot(["shared"], keyspace="bank")] == [
-                here.name.encode()
-            ]
-            lease = writer.acquire("job")
-            with pytest.raises(Conflict):
-                reader.acquire("job")
-            writer.release(lease)
-            later = reader.acquire("job")
-            assert later.fence > lease.fence
-            reader.release(later)
-
-
-def restart(node: Daemon, others: tuple[Daemon, Daemon]) -> None:
-    """Restart `node`, and wait until it has the plain and coordinated writes made while it was down."""
-    assert node.terminate() == 0
-    missed = {uuid4().bytes: other for other in others}
-    for key, other in missed.items():
-        with other.connect() as client:
-            client.put(key, "v")
-            client.put(key, "v", keyspace="bank")
-    node.start()
-    with node.connect() as client:
-        wait_until(lambda: missed.keys() <= scan_all(client).keys())
-        wait_until(lambda: missed.keys() <= scan_all(client, "bank").keys())
-    wait_until(lambda: all(reaches_all(each) for each in (node, *others)))
+# Backups
 
 
 @pytest.mark.slow
-def test_members_shows_versions_in_a_mixed_cluster(daemons: Daemons, commit: str, then: str) -> None:
-    """`members` shows a VERSION column only while versions differ.
+@pytest.mark.parametrize("commit", release_cases(since=SCHEMA_4))
+def test_released_backup_is_restored_whole(daemons: Daemons, then: str, tmp_path: Path) -> None:
+    """Keys, TTLs and the policies of keyspaces arrive in a new cluster. The first release had only exports."""
+    old, backup = daemons("old"), str(tmp_path / "backup.jsonl")
 
-    An old node also replicates client tickets without counting them as keys.
-    """
-    new = daemons("new").start()
-    assert "VERSION" not in daemons.command("members", "--node", "new").stdout
-    with released(then):
-        old = daemons("old").start("--seed", new.address)
-    daemons.await_links()
-    wait_until(lambda: new.state_of("old") == "alive")
-    head, *rows = (line.split() for line in daemons.command("members", "--node", "new").stdout.splitlines())
-    assert [row[head.index("VERSION")] for row in rows] == [VERSION, VERSIONS[commit]]
-    assert daemons.command("invite", "--client", "--node", "new").returncode == 0
-    with new.connect() as node, old.connect() as there:
-        node.put("k", "v", acks=1)
-        wait_until(lambda: digest(new) == digest(old))
-        assert there.status()["keys"] == 1
-        wait_until(lambda: there.health()["healthy"])
+    def contents(node: Client) -> list[object]:
+        policies = {it["name"]: it["policy"] for it in node.keyspaces()}
+        names = ("default", *policies)
+        return [policies, *({it.key: it.value for it in node.scan(keyspace=name)} for name in names)]
+
+    with released(then), old.start().connect() as node:
+        fill(node)
+        wait_until(lambda: node.get("for a moment") is None)
+        before = contents(node)
+        assert (done := daemons.command("backup", backup)).returncode == 0, done
+    assert old.terminate() == 0
+
+    with daemons("old", "other").start().connect() as node:
+        assert (done := daemons.command("--cluster", "other", "restore", backup)).returncode == 0, done
+        assert contents(node) == before
+        assert 0 < node.get("for an hour").expires_in_ms < HOUR_MS

@@ -1,4 +1,4 @@
-"""The current code opens the shards, users, blobs and journal of 0.3 to 1.0, and shares them with nodes of 0.3."""
+"""The current code opens the shards, users, blobs and journal of 0.3 and later, and shares them with nodes of 1.0."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from random import Random
 
 import pytest
 
-from peernode.client import Client, PeernodeError
+from peernode.client import Client
 from peernode.client.blobs import CHUNK_BYTES_MAX, Blobs, split_value
 from peernode.sandbox.launch import has_just_started
 
@@ -17,8 +17,8 @@ from ..e2e.harness.daemons import Daemon, Daemons
 from ..e2e.harness.journal import KEEPS_JOURNAL, journal_bytes
 from ..e2e.harness.patched_daemon import patched
 from ..waiting import wait_until
-from . import PROTOCOL_8, PROTOCOL_9, SCHEMA_6, SCHEMA_7, VERSION_1_0
-from .released import released, released_code
+from . import OLDEST_PEER, SCHEMA_6
+from .released import release_cases, released, released_code
 from .scanning import scan_all
 
 pytestmark = pytest.mark.slow
@@ -28,13 +28,7 @@ KEYS = [b"key/%d" % number for number in range(40)]
 """Enough keys for every shard to have some."""
 
 
-@pytest.mark.parametrize(
-    "commit",
-    [
-        *(pytest.param(it, marks=pytest.mark.long) for it in (SCHEMA_6, SCHEMA_7, PROTOCOL_8, PROTOCOL_9)),
-        VERSION_1_0,
-    ],
-)
+@pytest.mark.parametrize("commit", release_cases(since=SCHEMA_6))
 def test_killed_data_dir_is_opened_without_loss(
     daemons: Daemons, commit: str, tmp_path_factory: pytest.TempPathFactory
 ) -> None:
@@ -79,60 +73,11 @@ def test_killed_data_dir_is_opened_without_loss(
     assert "store.loss" not in a.log.read_text()
 
 
-def test_old_member_enforces_a_ban_but_does_not_confirm_it(
-    daemons: Daemons, tmp_path_factory: pytest.TempPathFactory
-) -> None:
-    """It is named as unconfirmed, accepts today's secrets, and its own bans and users are understood here."""
-    new, secret = daemons("new").start(), str(daemons.home / "secret")
-    key = new.directory / "cluster.key"
-    assert daemons.command("secret", "create", secret, "--key", str(key)).returncode == 0
-    options = ("--secret-file", secret, "--seed", new.address)
-    with released(released_code(SCHEMA_6, tmp_path_factory)):
-        old = daemons("old").start(*options)
-    x, y = daemons("x").start(*options), daemons("y").start(*options)
-    daemons.await_links()
-    wait_until(lambda: all(it.state_of(name) == "alive" for it in (old, new) for name in "xy"))
-
-    revoked = daemons.command("--node", "old", "revoke", "y", "--key", str(key))
-    assert revoked.returncode == 0 and "does not check that the other members" in revoked.stderr
-    assert y.wait() == 7
-    with new.connect() as node:
-        wait_until(lambda: "is older than the revocation of y" in str(node.health()["reasons"]))
-        with pytest.raises(PeernodeError, match=r"not confirmed .* by: old\n") as raised:
-            node.call("cluster.revoke", name="x", wait_ms=500)
-        assert "upgrade old" in raised.value.hint and x.wait() == 7
-        wait_until(lambda: old.state_of("x") == "left")
-
-        with old.connect() as there:
-            wait_until(lambda: settled_login_outcome(old, "pnp1"))
-            add_user(there, "app")
-        wait_until(lambda: node.call("user.list"))
-        node.call("cluster.revoke", name="old")
-        assert node.call("user.list")[0]["from_revoked"]
-
-
 NEVER_FILLS = """
 from peernode.protocol.antientropy.chunk_merger import ChunkMerger
 ChunkMerger.merge_chunk = lambda *_: None
 """
 """Code that keeps a daemon's sync sessions from ending, like a very large store."""
-RELEASE_NEVER_FILLS = """
-from peernode.protocol.antientropy.receiver import SyncReceiver
-SyncReceiver._merge_chunk = lambda *_: None
-"""
-
-
-def test_released_seed_keeps_serving_while_a_new_node_fills(
-    daemons: Daemons, tmp_path_factory: pytest.TempPathFactory
-) -> None:
-    """A node that has been alone refuses unknown keyspaces from its first link until that peer answers its pull."""
-    with released(released_code(SCHEMA_6, tmp_path_factory)):
-        old = daemons("old").start()
-    daemons("new").launch("--seed", old.address, prefix=patched(NEVER_FILLS))
-    with old.connect() as node:
-        wait_until(lambda: node.status()["links"] == 1, what="the link")
-        old.await_serving()
-        node.put("key", "value", keyspace="unused")
 
 
 @pytest.mark.parametrize("is_released", [True, False])
@@ -140,8 +85,8 @@ def test_a_joiner_can_be_ready_before_its_seed_serves(
     daemons: Daemons, tmp_path_factory: pytest.TempPathFactory, is_released: bool
 ) -> None:
     """`Daemon.start` and `cluster up` therefore wait for the seed too, with a probe that has to detect this."""
-    with released(released_code(SCHEMA_6, tmp_path_factory)) if is_released else nullcontext():
-        seed = daemons("seed").start(prefix=patched(RELEASE_NEVER_FILLS if is_released else NEVER_FILLS))
+    with released(released_code(OLDEST_PEER, tmp_path_factory)) if is_released else nullcontext():
+        seed = daemons("seed").start(prefix=patched(NEVER_FILLS))
     (joiner := daemons("joiner")).launch("--seed", seed.address)
     wait_until(lambda: "(through seed)" in joiner.out.read_text(), what="the joiner to be ready")
     with seed.connect() as node:
@@ -153,7 +98,7 @@ def test_old_and_new_nodes_share_shards_users_and_blobs(
     daemons: Daemons, tmp_path_factory: pytest.TempPathFactory
 ) -> None:
     """Each version forwards requests to the other, and replicates the other's shards, users and blobs."""
-    with released(released_code(SCHEMA_6, tmp_path_factory)):
+    with released(released_code(OLDEST_PEER, tmp_path_factory)):
         old = daemons("old").start()
     new = daemons("new").start("--seed", old.address)
     daemons.await_links()
@@ -222,12 +167,3 @@ def read_blob(node: Client, key: str) -> bytes:
 def database_files(daemon: Daemon) -> list[Path]:
     """Return the database and its write-ahead log."""
     return [daemon.directory / "store.sqlite", *daemon.directory.glob("store.sqlite-wal")]
-
-
-def test_services_on_an_old_daemon(daemons: Daemons, tmp_path_factory: pytest.TempPathFactory) -> None:
-    """A check and the catalog need a current daemon, and their errors say so."""
-    with released(released_code(SCHEMA_6, tmp_path_factory)):
-        daemons("a").start()
-    for command in "catalog", "register --service web --port 80 --check-command true -- true":
-        done = daemons.command(*command.split())
-        assert (done.returncode, "upgrade it" in done.stderr) == (1, True), done.stderr

@@ -12,7 +12,7 @@ from ..e2e.harness.daemons import Daemons
 from ..e2e.harness.patched_daemon import patched
 from ..waiting import wait_until
 from . import SCHEMA_7
-from .bridged_machines import Machine, await_contents, files_in, released_machines
+from .bridged_machines import Machine, await_contents, files_in, released_machines, upgrade
 from .released import released, released_code
 from .scanning import scan_all
 
@@ -35,7 +35,7 @@ VOTERS = {"coordinated": ["a"], "manual": None}
 def test_database_is_opened_without_loss_after_a_purge(
     daemons: Daemons, tmp_path_factory: pytest.TempPathFactory
 ) -> None:
-    """The keys survive. A node of 0.4 that missed the purged deletes then drops those keys."""
+    """The keys survive. A node that missed the purged deletes drops those keys after its own upgrade."""
     a, stale, code = daemons("a"), daemons("stale"), released_code(SCHEMA_7, tmp_path_factory)
 
     def contents(node):
@@ -64,7 +64,7 @@ def test_database_is_opened_without_loss_after_a_purge(
 
     with a.start().connect() as node:
         assert contents(node) == before
-        with released(code), stale.start("--seed", a.address).connect() as other:
+        with stale.start("--seed", a.address).connect() as other:
             wait_until(lambda: contents(other) == before, what="the deletes")
             other.put("deleted", "again", keyspace="coordinated")
         assert node.get("deleted", keyspace="coordinated", level="quorum").value == b"again"
@@ -81,7 +81,7 @@ def machines(daemons, tmp_path_factory):
 def test_history_of_files_is_recovered_after_an_upgrade(
     daemons: Daemons, machines: list[Machine], tmp_path_factory: pytest.TempPathFactory
 ) -> None:
-    """The same versions are listed. A small and a large one come back, also on a machine that still runs 0.4."""
+    """The same versions are listed. A small and a large one come back, on both machines."""
     a, b = machines
     directories = a.directory, b.directory
     first = {"small": "first", "large": "first\n" * 100_000, "untouched": "first"}
@@ -104,8 +104,10 @@ def test_history_of_files_is_recovered_after_an_upgrade(
         history = on_b("history")
     assert {("small", "deleted"), ("large", "replaced")} <= {(it["path"], it["change"]) for it in history}
 
-    b.upgrade()
-    b.start_bridge()
+    a.stop_bridge()
+    upgrade(a, b)
+    for machine in machines:
+        machine.start_bridge()
     assert all(old.items() <= new.items() for old, new in zip(history, on_b("history"), strict=True))
     on_b("recover", "--before", history[0]["time"])
     await_contents(files_in, directories, first)

@@ -6,12 +6,11 @@ import shlex
 
 import pytest
 
-from ..e2e.membership.invitations import invite
 from ..e2e.redis.resp import RespClient, split_array
 from ..e2e.redis.servers import free_port
 from ..waiting import wait_until
 from . import SCHEMA_4, SCHEMA_5
-from .released import released, released_code
+from .released import release_cases, released, released_code
 
 pytestmark = pytest.mark.slow
 
@@ -133,8 +132,7 @@ def start(daemon, *options: str) -> RespClient:
     return RespClient(port)
 
 
-@pytest.mark.long
-@pytest.mark.parametrize("commit", SCRIPTS)
+@pytest.mark.parametrize("commit", [pytest.param(SCHEMA_4, marks=pytest.mark.long), SCHEMA_5])
 def test_stored_values_survive_the_upgrade(daemons, tmp_path_factory, commit):
     """Members, scores, counts and expiry times are kept, also when the first write converts a value to rows."""
     writes, reads, changes = SCRIPTS[commit]
@@ -158,103 +156,44 @@ def test_stored_values_survive_the_upgrade(daemons, tmp_path_factory, commit):
         assert changed == replies(redis, reads)
 
 
-@pytest.mark.long
-def test_values_replicate_between_a_released_daemon_and_todays(daemons, tmp_path_factory):
-    """Today's daemon reads what the released one wrote, and the released one reads the changes made to it."""
-    writes, reads, changes = SCRIPTS[SCHEMA_5]
-    old, new = daemons("old"), daemons("new")
-    with released(released_code(SCHEMA_5, tmp_path_factory)):
-        old_redis = start(old)
-    with old_redis, start(new, "--seed", old.address) as new_redis:
-        write(old_redis, writes)
-        wait_until(lambda: reads == replies(new_redis, reads), what="today's daemon to show the values")
-        assert changes == replies(new_redis, changes)
-        changed = replies(new_redis, reads)
-        wait_until(
-            lambda: changed == replies(old_redis, reads), what="the released daemon to show the changes"
-        )
-
-
 def uses_rows(daemon) -> bool:
     with daemon.connect() as node:
         return node.status()["collection_rows"]
 
 
 @pytest.mark.long
-def test_rows_are_used_only_after_the_last_upgrade(daemons, tmp_path_factory):
-    """Collections are stored as single packed values while any member is old, even if that member is down."""
-    old, new = daemons("old"), daemons("new")
-    with released(released_code(SCHEMA_5, tmp_path_factory)):
-        old_redis = start(old)
-    with old_redis, start(new, "--seed", old.address) as new_redis:
-        daemons.await_links()
-        write(new_redis, ["SADD tags mixed"])
-        wait_until(
-            lambda: ask(old_redis, "SMEMBERS tags") == {"mixed"}, what="the released daemon to read it"
-        )
-        old.kill()
-        wait_until(lambda: new.state_of("old") == "dead", what="the released daemon to be missed")
-        write(new_redis, ["SADD tags down"])
-        assert not uses_rows(new)
+def test_packed_values_survive_the_upgrade_of_a_cluster(daemons, tmp_path_factory):
+    """A node converts them while the other is still down and recorded as old. That one then reads the changes."""
+    writes, reads, changes = SCRIPTS[SCHEMA_5]
+    a, b = daemons("a"), daemons("b")
+    with released(released_code(SCHEMA_5, tmp_path_factory)), start(a) as first:
+        with start(b, "--seed", a.address) as second:
+            write(first, writes)
+            wait_until(lambda: reads == replies(second, reads), what="the values to replicate")
+    b.kill()
+    assert a.terminate() == 0
 
-        with start(old, "--seed", new.address) as upgraded_redis:
-            daemons.await_links()
-            wait_until(lambda: new.state_of("old") == "alive", what="the upgraded daemon to be back")
-            write(new_redis, ["SADD tags upgraded"])
-            assert uses_rows(new)
-            members = {"mixed", "down", "upgraded"}
-            wait_until(lambda: ask(upgraded_redis, "SMEMBERS tags") == members, what="the rows to arrive")
-            assert uses_rows(old)
+    with start(a) as first:
+        assert reads == replies(first, reads)
+        assert changes == replies(first, changes)
+        changed = replies(first, reads)
+        with start(b, "--seed", a.address) as second:
+            wait_until(lambda: changed == replies(second, reads), what="the changes to replicate")
 
 
 @pytest.mark.long
-def test_only_a_cluster_without_collections_admits_a_released_daemon(daemons, tmp_path_factory):
-    """After the first collection has been stored, both sides say why the released daemon cannot join."""
-    code, new = released_code(SCHEMA_5, tmp_path_factory), daemons("new")
-    with start(new) as redis:
-        write(redis, ["SET text hello", "INCR visits", "HGETALL missing", "SREM missing member"])
-        with released(code):
-            early = daemons("early")
-            with start(early, "--seed", new.address) as early_redis:
-                wait_until(
-                    lambda: ask(early_redis, "GET text") == "hello", what="the released daemon to join"
-                )
-        assert early.terminate() == 0
-        wait_until(lambda: new.state_of("early") == "left", what="the released daemon to leave")
+@pytest.mark.parametrize("commit", release_cases(since=SCHEMA_4))
+def test_values_in_a_released_backup_are_restored(daemons, tmp_path_factory, tmp_path, commit):
+    """Collections, whether packed or in rows, and counters can be read and changed in a new cluster."""
+    writes, reads, changes = SCRIPTS.get(commit, SCRIPTS[SCHEMA_5])
+    old, backup = daemons("a"), str(tmp_path / "backup.jsonl")
+    with released(released_code(commit, tmp_path_factory)), start(old) as redis:
+        write(redis, writes)
+        wait_until(lambda: reads == replies(redis, reads), what="the released daemon to show its values")
+        assert (done := daemons.command("backup", backup)).returncode == 0, done
+    assert old.terminate() == 0
 
-        write(redis, ["SADD tags first"])
-        with released(code):
-            early.launch("--seed", new.address)
-
-        reason = "which a node of version 5 cannot read; upgrade that node"
-        wait_until(lambda: reason in early.log.read_text(), what="the released daemon to log the reason")
-        wait_until(lambda: reason in new.log.read_text(), what="today's daemon to log the reason")
-        assert new.state_of("early") == "left"
-        with new.connect() as node:
-            wait_until(lambda: node.status()["refused"]["unsupported_version"] >= 6, what="further dials")
-        assert "dial.refused" in early.log.read_text(), "only a failed handshake makes it back off"
-        assert new.log.read_text().count("peer.refused") < 5
-
-
-def test_a_released_daemon_is_refused_before_it_spends_its_ticket(daemons, tmp_path_factory):
-    """A daemon too old to join exits with the remedy. Its single-use ticket still works after an upgrade."""
-    code, new, late = released_code(SCHEMA_5, tmp_path_factory), daemons("new"), daemons("late")
-    with start(new) as redis, new.connect() as node:
-        write(redis, ["SADD tags first"])
-        ticket = invite(new)
-        with released(code):
-            late.launch("--ticket", ticket)
-
-        assert late.wait() != 0
-        assert "upgrade that node to peernode 0.3 or later, and join again" in late.log.read_text()
-        assert (len(node.members()), "joiner.granted" in new.log.read_text()) == (1, False)
-        late.start("--ticket", ticket)
-        wait_until(lambda: new.state_of("late") == "alive", what="the upgraded daemon to join")
-
-
-def test_a_released_daemon_accepts_the_ticket_request_of_today(daemons, tmp_path_factory):
-    """A released node admits a current one, although the join request has a field unknown to the release."""
-    with released(released_code(SCHEMA_5, tmp_path_factory)):
-        old = daemons("old").start()
-    daemons("new").start("--ticket", invite(old))
-    wait_until(lambda: old.state_of("new") == "alive", what="today's daemon to join")
+    with start(daemons("a", "other")) as redis:
+        assert (done := daemons.command("--cluster", "other", "restore", backup)).returncode == 0, done
+        assert reads == replies(redis, reads)
+        assert changes == replies(redis, changes)

@@ -1,4 +1,4 @@
-"""Replays the README and the CLI tests of the newest release, or in the long run of each, on the current code.
+"""Replays the README and the CLI tests of each release since 1.0 on the current code.
 
 They run in a checkout of the released commit in which only `bin` and `.venv` are current. A test therefore imports
 the released modules, regardless of later renames, but the processes that it starts run the current code.
@@ -7,7 +7,6 @@ The tests of the Python clients are the exception: they import the current modul
 
 from __future__ import annotations
 
-import re
 import subprocess
 import sys
 from pathlib import Path
@@ -15,60 +14,29 @@ from pathlib import Path
 import pytest
 
 from ..e2e.harness.old_releases import ROOT, NoHistory, extract_commit, skip
-from . import (
-    BEFORE_0_3,
-    NEWEST,
-    PROTOCOL_8,
-    PROTOCOL_9,
-    SCHEMA_3,
-    SCHEMA_4,
-    SCHEMA_5,
-    SCHEMA_6,
-    SCHEMA_7,
-    VERSION_1_0,
-)
-from .differences import TESTS, WORDING
+from . import NEWEST, OLDEST_PEER, VERSION_1_0
+from .differences import TESTS
 from .released import release_cases
 
 pytestmark = pytest.mark.slow
 
-OLD_README_TESTS = "tests/e2e/test_readme.py"
-OLD_COMMAND_TESTS = ("tests/e2e/test_cli.py", "tests/e2e/test_cli_endings.py", "tests/e2e/test_cli_keys.py")
 PYTEST_ARGUMENTS = {
-    **dict.fromkeys((SCHEMA_3, SCHEMA_4), (OLD_README_TESTS, *OLD_COMMAND_TESTS)),
-    SCHEMA_5: (f"{OLD_README_TESTS}::test_quick_start",),  # its other tests quote messages that were reworded
-    **dict.fromkeys(
-        (SCHEMA_6, SCHEMA_7, PROTOCOL_8, PROTOCOL_9, VERSION_1_0),
-        (
-            "--fresh-interpreters",  # the released fork server imports private modules of the current code
-            "tests/e2e/docs/test_readme.py",
-            "tests/e2e/cli/test_conventions.py",
-            "tests/e2e/cli/test_interruption.py",
-            "tests/e2e/cli/test_keys.py",
-        ),
+    VERSION_1_0: (
+        "--fresh-interpreters",  # the released fork server imports private modules of the current code
+        "tests/e2e/docs/test_readme.py",
+        "tests/e2e/cli/test_conventions.py",
+        "tests/e2e/cli/test_interruption.py",
+        "tests/e2e/cli/test_keys.py",
     ),
 }
 """The tests that are replayed for each release. Tests that patch the daemon cannot be, as they use private names."""
-REWORDED_FILES = (
-    "README.md",
-    "docs/*.md",
-    "docs/guide/*.md",
-    "tests/e2e/cli/test_keys.py",
-    *OLD_COMMAND_TESTS,
-)
-DEADLINE_S = 60.0
-"""Guards against a hang. It replaces the 15 s of the released tests, which the demo can exceed on a busy machine."""
 
 
-@pytest.fixture(scope="module", params=release_cases())
+@pytest.fixture(scope="module", params=release_cases(since=OLDEST_PEER))
 def released(tmp_path_factory: pytest.TempPathFactory, request: pytest.FixtureRequest) -> Path:
     """Return a checkout of a released commit, named after it, that uses the current `bin` and `.venv`."""
     directory = tmp_path_factory.mktemp(request.param, numbered=False)
     check_out(request.param, directory, current=("bin", ".venv"))
-    reword(directory)
-    if request.param in BEFORE_0_3:
-        tests = directory / OLD_README_TESTS
-        tests.write_text(re.sub(r"(?m)^DEADLINE_S = .*", f"DEADLINE_S = {DEADLINE_S}", tests.read_text()))
     return directory
 
 
@@ -88,18 +56,6 @@ def replay(commit: str, directory: Path, *arguments: str) -> None:
     command = [sys.executable, "-P", "-m", "pytest", "-q", "-p", "no:cacheprovider", *arguments, *left_out]
     done = subprocess.run(command, cwd=directory, capture_output=True, text=True, check=False)
     assert done.returncode == 0, f"{done.stdout}{done.stderr}"
-
-
-def reword(directory: Path) -> None:
-    """Replace the messages that a release's tests and pages quote with today's wording."""
-    for change in WORDING:
-        if directory.name in change.releases:
-            paths = [path for pattern in REWORDED_FILES for path in directory.glob(pattern)]
-            for old, new in change.replacements.items():
-                quoting = [path for path in paths if old in path.read_text()]
-                assert quoting, f"{directory.name} does not quote {old!r}"
-                for path in quoting:
-                    path.write_text(path.read_text().replace(old, new))
 
 
 @pytest.mark.timeout(900)

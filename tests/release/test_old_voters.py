@@ -1,4 +1,4 @@
-"""Voters of a release and of today's code commit together, on disks that make voters since 1.0 announce early."""
+"""Voters of a release and of today's code commit together, on disks that make them announce early."""
 
 from __future__ import annotations
 
@@ -14,8 +14,8 @@ from peernode.client import PeernodeError
 from ..e2e.harness.daemons import Daemon, Daemons, cut
 from ..e2e.harness.system_calls import SLOW_DISK
 from ..waiting import wait_until
-from . import NEWEST, PROTOCOL_9
-from .released import released, released_code
+from . import OLDEST_PEER
+from .released import release_cases, released, released_code
 
 pytestmark = [
     pytest.mark.slow,
@@ -47,7 +47,7 @@ def stored_value(daemon: Daemon, level: str) -> int | None:
     return None
 
 
-@pytest.mark.parametrize("commit", [pytest.param(PROTOCOL_9, marks=pytest.mark.long), NEWEST])
+@pytest.mark.parametrize("commit", release_cases(since=OLDEST_PEER))
 @pytest.mark.parametrize("old", [{"a"}, {"a", "b"}], ids=["one old voter", "two old voters"])
 def test_no_acknowledged_increment_is_lost(
     daemons: Daemons, tmp_path_factory, old: set[str], commit: str

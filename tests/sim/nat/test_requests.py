@@ -1,13 +1,13 @@
 """No request starts late, twice or on a member that was not selected, and every verdict is true (requests.py)."""
 
 import pytest
+from peernode.protocol.features.events.old_requesters import OldRequesters
 
 from peernode.client.permits import Question, ResponderState
 from peernode.protocol.features.events import permits
 from peernode.protocol.features.events.courier import Courier
 from peernode.protocol.features.events.deliveries import Deliveries
 from peernode.protocol.features.events.messages import Answer, Permit, RequestOffer
-from peernode.protocol.features.events.old_requesters import OldRequesters
 from peernode.protocol.features.events.permits import OpenRequest, PermitIssuer
 from peernode.protocol.features.events.selected import SelectedRequests
 from peernode.protocol.outcomes import MemberResult, Verdict
