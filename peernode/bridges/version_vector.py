@@ -7,8 +7,8 @@ For files, a bridge's count is a hybrid logical clock: the time of its last chan
 higher. A machine that was restored from a snapshot would repeat a plain count, and a receive-only directory would
 take its new edits for old ones.
 
-It is stored as one more element of the version's `past`, which bridges before 0.3 take for an ancestor that they
-have never seen. They may copy it to a later version, so it begins with the id of the change that it describes.
+It is stored as one more element of the version's `past`. A stored vector may have been copied from an ancestor,
+so it begins with the id of the change that it describes.
 """
 
 from __future__ import annotations

@@ -12,8 +12,8 @@ from sqlite3 import DatabaseError
 from peernode.protocol.errors import CloseReason
 from peernode.protocol.replica.store import CorruptRow
 
+from ..migrations.database import WrongSchema
 from ..runtime.runtime import Halted
-from ..store.schema import WrongSchema
 from ..store.wal import StorageFull
 from ..store.writer import StoreFilesReplaced
 

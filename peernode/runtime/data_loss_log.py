@@ -22,7 +22,7 @@ from peernode.protocol.types import FullKey
 
 from ..limits import LOSSES_MAX
 from ..log import Log
-from ..text import legacy
+from ..migrations.losses import parse_loss
 from .data_dir import DataDir
 from .integrity_checks import IntegrityResult, is_corruption
 
@@ -112,4 +112,4 @@ def _load(data_dir: DataDir) -> tuple[Incident, ...]:
             incident.line: incident
             for incident in msgspec.json.decode(data_dir.loss_kinds(), type=list[Incident])
         }
-    return tuple(known.get(line) or Incident(line, *legacy.parse_loss(line)) for line in data_dir.losses())
+    return tuple(known.get(line) or Incident(line, *parse_loss(line)) for line in data_dir.losses())

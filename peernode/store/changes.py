@@ -23,7 +23,6 @@ from peernode.protocol.core.rows import (
     StoreRow,
 )
 from peernode.protocol.keyspaces.definitions import SIBLINGS_KEYSPACE, SYSTEM_KEYSPACE
-from peernode.protocol.replica.floors import FLOORS_META_KEY
 from peernode.protocol.replica.gc_horizon import gc_flag_key
 from peernode.protocol.replica.store import Origin
 
@@ -102,17 +101,6 @@ class Changes:
             for keyspace, entries in store.entries.items()
             if keyspace != SYSTEM_KEYSPACE
             for entry in entries.values()
-        )
-
-    def needs_purged_schema(self) -> bool:
-        """Return whether these changes prepare a purge in a keyspace with voters or siblings."""
-        root = self.stores.get(ROOT)
-        if root is not None and (
-            FLOORS_META_KEY in root.metadata or SIBLINGS_GC_FLAG in root.entries.get(SYSTEM_KEYSPACE, ())
-        ):
-            return True
-        return any(
-            block.keyspace == SYSTEM_KEYSPACE and SIBLINGS_GC_FLAG in block.keys for block in self.blocks
         )
 
     def add(self, rows: tuple[StoreRow, ...], replica: int = ROOT) -> None:

@@ -24,16 +24,14 @@ from peernode.protocol.replica.replica import DIGESTS_META_KEY
 from peernode.protocol.replica.store import CorruptRow
 
 from ..limits import CHECK_CACHE_BYTES_MAX
+from ..migrations.database import has_shard_tables, is_outdated
 from .replicas import has_orphan_rows, read_replicas
 from .schema import (
     CHECKSUMMED_COLUMNS,
     PLACEHOLDER_CHECKSUM,
-    SCHEMA,
     entry_checksum,
-    has_shard_tables,
     has_valid_checksum,
     open_reader,
-    schema_of,
 )
 from .tables import ROOT, scope_of, tables_of
 
@@ -90,7 +88,7 @@ def _check_store(connection: sqlite3.Connection, replica: int) -> int:
             raise CorruptRow(f"a row of the table {tables.prefix}{table} fails its checksum")
     # A table scan is fastest for the root store. For a replica, it would read the rows of all other replicas too.
     entries = "entry NOT INDEXED WHERE" if replica == ROOT else f"shard_entry WHERE {tables.condition}"
-    if schema_of(connection) >= SCHEMA:
+    if not is_outdated(connection):
         origins = {origin_id: origin for origin_id, *origin in select("id, node, lineage", "origin")}
         members = connection.execute(UNUSUAL_MEMBERS.format(entries=entries), scope)
         for checksum, keyspace, key, origin_id, *rest in members:

@@ -35,7 +35,9 @@ from peernode.protocol.replica.replica import DIGESTS_META_KEY, HLC_META_KEY
 from peernode.protocol.replica.store import CorruptRow
 
 from ..limits import CHECK_CACHE_BYTES_MAX
+from ..migrations.database import entry_columns, has_shard_tables
 from .check import check_structure
+from .database_file import open_new, stage_rebuilt
 from .journal.recovery import COMMITS_META_KEY, Recovery
 from .replicas import REPLICA_COLUMNS, has_orphan_rows, read_replicas, write_replica
 from .schema import (
@@ -43,14 +45,10 @@ from .schema import (
     ENTRY_COLUMNS,
     PLACEHOLDER_CHECKSUM,
     entry_checksum,
-    entry_columns,
-    has_shard_tables,
     has_valid_checksum,
-    open_new,
     open_reader,
     row_checksum,
     schema_of,
-    stage_rebuilt,
 )
 from .table_writer import ChangeWriter
 from .tables import ROOT, ROOT_TABLES, SHARD_TABLES, Tables, scope_of, tables_of

@@ -21,27 +21,19 @@ from peernode.protocol.recovery.write_gate import RUN_META_KEY
 
 from ..limits import CHECK_AT_START_BYTES_MAX, DISK_FREE_BYTES_MIN, RESERVE_BELOW_BYTES
 from ..memory_budget import FULL_BUDGET, MemoryBudget
+from ..migrations.database import WrongSchema, is_outdated, migrate
 from ..system.atomic_files import sync_directory
 from ..system.disk_usage import disk_usage
-from ..version import VERSION
 from .changes import Changes
 from .check import check
+from .database_file import open_writer
 from .eraser import Eraser
 from .journal.files import JournalFile, journal_paths
 from .journal.records import ID_BYTES, encode_record
 from .journal.recovery import COMMITS_META_KEY, JOURNAL_ID_META_KEY, Recovery
 from .reserve import REMOVAL_SHARE, Reserve
 from .rollback_detection import CommitCounter
-from .schema import (
-    PURGED_SCHEMA,
-    ReportProgress,
-    WrongSchema,
-    is_outdated,
-    migrate,
-    open_writer,
-    schema_of,
-    sizes,
-)
+from .schema import ReportProgress, sizes
 from .table_writer import ChangeWriter
 from .tables import ROOT
 from .vacuum import vacuum_if_needed
@@ -77,7 +69,6 @@ class StoreWriter:
 
     def _load(self, report: ReportProgress) -> None:
         """Replay the journal, shrink the database if that is due, and read the state that the next commit needs."""
-        self._has_purged_schema = schema_of(self._connection) >= PURGED_SCHEMA
         self.eraser = Eraser(self._connection, self.wal)
         self._tables = ChangeWriter(self._connection)
         self._counter = CommitCounter(self.path.parent)
@@ -135,7 +126,6 @@ class StoreWriter:
             self.wal.truncate()  # the previous version needs the space
             raise
         self._tables = ChangeWriter(self._connection)
-        self._has_purged_schema = schema_of(self._connection) >= PURGED_SCHEMA
 
     def _replay(self) -> None:
         """Move the recovered commits into the database, and empty the journal. Raises `StorageFull`."""
@@ -146,10 +136,6 @@ class StoreWriter:
             if self.recovery.has_gap and file.size:
                 file.save_copy()
             file.clear()
-
-    def raises_schema(self, changes: Changes) -> bool:
-        """Return whether `changes` are the first that need `PURGED_SCHEMA`. They must not go to the journal."""
-        return not self._has_purged_schema and changes.needs_purged_schema()
 
     def append(self, file: JournalFile, changes: Changes) -> float:
         """Commit `changes` to a journal file, and return the seconds spent in the sync. Raises `StorageFull`."""
@@ -264,9 +250,6 @@ class StoreWriter:
                 self.eraser.enable_secure_delete()
             elif is_short_of_space:
                 self.eraser.spare_freed_pages()
-            if raises_schema := self.raises_schema(changes):
-                self._connection.execute(f"PRAGMA user_version={PURGED_SCHEMA}")
-                changes.stores[ROOT].metadata["software"] = VERSION.encode()
             has_purged = self._tables.write(changes, is_short_of_space=is_short_of_space)
             started_s = time.monotonic()
             self._connection.execute("COMMIT")
@@ -277,7 +260,6 @@ class StoreWriter:
                 self._connection.execute("ROLLBACK")
             self._tables = ChangeWriter(self._connection)  # forget the origins that were rolled back
             raise StorageFull(str(error)) from None
-        self._has_purged_schema |= raises_schema
         if has_purged:
             self.eraser.on_purged()
         return time.monotonic() - started_s

@@ -3,7 +3,11 @@
 Each one is either outside the compatibility promise or the fix of an incorrect result.
 """
 
-LOSSES: dict[str, str] = {}
+LOSSES = {
+    "log events > redis.hash_not_merged: it is gone": (
+        "it reported a failed merge of packed hashes, which were written only while a member was older than 0.3"
+    ),
+}
 """Accepted incompatibilities and their reasons. A key is a line from `compatibility.py`, without "(since COMMIT)"."""
 
 TESTS: dict[str, dict[str, str]] = {}

@@ -1,4 +1,4 @@
-"""Breaks a copy of the newest release in known ways, and checks that the release guard reports just those.
+"""Breaks a copy of release 1.0 in known ways, and checks that the release guard reports just those.
 
 The edits are applied to released code, which never changes, so they stay valid when the current code is
 reorganized.
@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from . import SCHEMA_5
+from . import VERSION_1_0
 from .compatibility import breaking_changes
 from .log_events import log_events
 from .ports import ports
@@ -38,11 +38,11 @@ PORT_EDITS = {
         'counter("events",',
         'gauge("events_total",',
     ),
-    "Redis commands > getdel: it is gone": ("redis/strings.py", 'Command("getdel"', 'Command("getrm"'),
-    "Redis commands > client|id: it is gone": ("redis/connection.py", '"client|id"', '"client|number"'),
-    "Redis commands > strlen: it is gone": ("redis/refused.py", '"lcs"', '"lcs strlen"'),
+    "Redis commands > getdel: it is gone": ("commands/strings.py", 'Command("getdel"', 'Command("getrm"'),
+    "Redis commands > client|id: it is gone": ("commands/connection.py", '"client|id"', '"client|number"'),
+    "Redis commands > strlen: it is gone": ("commands/unsupported.py", '"lcs"', '"lcs strlen"'),
     "Redis commands > client|reply: 2 is gone": (
-        "redis/connection.py",
+        "commands/connection.py",
         '"client|reply", 3',
         '"client|reply", 4',
     ),
@@ -50,20 +50,20 @@ PORT_EDITS = {
 """Maps each expected report to the edit that causes it: (path suffix, old text, new text)."""
 
 LOG_EDITS = {
-    "node.rejoined: it is gone": ("membership/observer.py", '"node.rejoined"', '"node.back"'),
-    "link.up: it is gone": ("engine/runtime.py", 'self.log.event("link.up"', 'print("link.up"'),
+    "node.rejoined: it is gone": ("detector/observer.py", '"node.rejoined"', '"node.back"'),
+    "link.up: it is gone": ("runtime/peer_links.py", 'self.log.event("link.up"', 'print("link.up"'),
     "log.lost: it is gone": ("log.py", '"log.lost"', '"log.dropped"'),
     "lineage.new > always: why is gone": (
-        "replica/settling.py",
-        '"lineage.new", why=why',
-        '"lineage.new", reason=why',
+        "recovery/write_gate.py",
+        '"lineage.new", why=reason',
+        '"lineage.new", reason=reason',
     ),
 }
 
 
 @pytest.fixture
 def copy(tmp_path, tmp_path_factory):
-    return shutil.copytree(released_code(SCHEMA_5, tmp_path_factory), tmp_path / "code", symlinks=True)
+    return shutil.copytree(released_code(VERSION_1_0, tmp_path_factory), tmp_path / "code", symlinks=True)
 
 
 def edit(code: Path, edits: dict[str, tuple[str, str, str]]) -> None:
@@ -78,13 +78,13 @@ def test_changed_routes_metrics_and_redis_commands_are_reported(copy, tmp_path):
     """The guard reports an item that was renamed, removed, refused, or given another type, label or arity."""
     edit(copy, PORT_EDITS)
     with released(str(copy)):
-        assert set(PORT_EDITS) == set(breaking_changes(SNAPSHOTS[SCHEMA_5]["ports"], ports(tmp_path)))
+        assert set(PORT_EDITS) == set(breaking_changes(SNAPSHOTS[VERSION_1_0]["ports"], ports(tmp_path)))
 
 
 def test_changed_log_events_are_reported_and_moved_modules_are_not(copy):
     """The guard reports a renamed or removed event, and a field that only one of two log calls has lost."""
     edit(copy, LOG_EDITS)
-    (copy / "peernode" / "engine").rename(copy / "peernode" / "moved")
+    (copy / "peernode" / "runtime").rename(copy / "peernode" / "moved")
     assert set(LOG_EDITS) == set(
-        breaking_changes(SNAPSHOTS[SCHEMA_5]["log events"], log_events(copy / "peernode"))
+        breaking_changes(SNAPSHOTS[VERSION_1_0]["log events"], log_events(copy / "peernode"))
     )

@@ -19,7 +19,7 @@ from .snapshots import SNAPSHOTS
     "part", [pytest.param(it, marks=pytest.mark.slow) if it == "answers" else it for it in SECTIONS]
 )
 def test_released_interface_has_no_breaking_changes(part: str, tmp_path: Path) -> None:
-    """The interface of every release since 1.0 still exists. List intended changes in differences.py, with a reason."""
+    """The interface of each release from 1.0 on exists. List intended changes in differences.py, with a reason."""
     today = SECTIONS[part](tmp_path)
     lost = [
         f"{loss} (since {commit})"

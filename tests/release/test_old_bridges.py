@@ -163,6 +163,31 @@ def test_files_deletes_nothing_if_a_volume_is_missing_after_the_upgrade(machines
     await_contents(files_in, directories, expected)
 
 
+@pytest.mark.parametrize("commit", [SCHEMA_5])
+def test_files_restores_what_other_ignore_rules_may_have_hidden(machines):
+    """With an ignore file, a missing file returns once. An offline edit and a later delete are sent as usual."""
+    a, b = machines
+    directories = a.directory, b.directory
+    expected = {".peernodeignore": "*.log\n", "missing": "first", "edited": "first", "kept": "first"}
+    for name, text in expected.items():
+        (a.directory / name).write_text(text)
+    for machine in machines:
+        machine.start_bridge("files", machine.directory)
+    await_contents(files_in, directories, expected)
+    for machine in machines:
+        machine.stop_bridge()
+    (b.directory / "missing").unlink()
+    (b.directory / "edited").write_text("second")
+    upgrade(a, b)
+    for machine in machines:
+        machine.start_bridge()
+    await_contents(files_in, directories, expected | {"edited": "second"})
+    for name in ("missing", "edited"):
+        (b.directory / name).unlink()
+        del expected[name]
+    await_contents(files_in, directories, expected)
+
+
 # sql keep
 
 ITEMS = "CREATE TABLE item (id text PRIMARY KEY, mark text NOT NULL)"

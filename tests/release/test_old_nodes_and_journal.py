@@ -14,9 +14,9 @@ from . import SCHEMA_6
 from .released import released, released_code
 
 NEXT_SCHEMA = """
-from peernode.store import schema
-schema.MIGRATIONS += ("CREATE TABLE migrated AS SELECT key FROM entry;",)
-schema.SCHEMA += 1
+from peernode.migrations import database
+database.MIGRATIONS += ("CREATE TABLE migrated AS SELECT key FROM entry;",)
+database.SCHEMA += 1
 """
 """A patch that appends a migration to the real ones. It records which rows a migration gets to convert."""
 

@@ -166,10 +166,13 @@ def test_packed_values_survive_the_upgrade_of_a_cluster(daemons, tmp_path_factor
     """A node converts them while the other is still down and recorded as old. That one then reads the changes."""
     writes, reads, changes = SCRIPTS[SCHEMA_5]
     a, b = daemons("a"), daemons("b")
-    with released(released_code(SCHEMA_5, tmp_path_factory)), start(a) as first:
-        with start(b, "--seed", a.address) as second:
-            write(first, writes)
-            wait_until(lambda: reads == replies(second, reads), what="the values to replicate")
+    with (
+        released(released_code(SCHEMA_5, tmp_path_factory)),
+        start(a) as first,
+        start(b, "--seed", a.address) as second,
+    ):
+        write(first, writes)
+        wait_until(lambda: reads == replies(second, reads), what="the values to replicate")
     b.kill()
     assert a.terminate() == 0
 

@@ -18,7 +18,7 @@ import tempfile
 import tomllib
 from pathlib import Path
 
-from peernode.store.schema import SQLITE_MIN
+from peernode.store.database_file import SQLITE_MIN
 
 from ..e2e.harness.old_releases import ROOT
 

@@ -20,6 +20,7 @@ from typing import Any
 from ...client import Changes, PeernodeError
 from ...client.blobs import Blobs
 from ...limits import BRIDGE_BATCH_KEYS_MAX, DIRECTORY_PATHS_MAX
+from ...migrations.files_state import HAS_GIT_RULES, may_have_ignored_other_paths, missing_paths
 from ...text.progress import ProgressBar
 from ..forgotten_deletes import HORIZON_KEY
 from ..main_loop import REPORT_INTERVAL_S, REPORT_REFRESH_S, Bridge
@@ -33,7 +34,7 @@ from .disk.directory_io import SyncedDirectory, UnreadContent
 from .disk.watcher import FileWatcher
 from .history.archive import Archive
 from .history.locations import HistoryHome
-from .ignore.rules import IGNORE_FILE, IgnoreRules, ignored_by_version_0_2
+from .ignore.rules import IGNORE_FILE, IgnoreRules
 from .large.large_files import LargeFiles
 from .large.large_format import file_version_store, unpack_file_version
 from .merge import PathMerger
@@ -138,14 +139,10 @@ class DirectoryMirror:
         self._recent = RecentChanges()
         self._stalls = PathStallMonitor(lambda path: state_db.get(path).context)
         self._databases = DatabaseReport(self._ignore_rules, state_db, self._store, bridge.log)
-        if "has_git_rules" not in state_db.meta:
-            was_ignored = ignored_by_version_0_2(directory.root)
-            self._distrust_interrupted(
-                path
-                for path, record in state_db.records.items()
-                if was_ignored(path, record.local.kind == DIRECTORY)
-            )
-            state_db.set_meta("has_git_rules", True)
+        has_ignore_file = os.path.lexists(directory.root / os.fsdecode(IGNORE_FILE))
+        if may_have_ignored_other_paths(state_db.meta, has_ignore_file=has_ignore_file):
+            self._distrust_interrupted(missing_paths(directory.root, state_db.records))
+        state_db.set_meta(HAS_GIT_RULES, True)
         self._remote_changes: dict[bytes, str | None] = {}
         """The new version of each changed key: "" if it was deleted, and None if the version is unknown."""
         self._failure: PeernodeError | None = None

@@ -51,8 +51,7 @@ class LargeContent(bytes):
 class PathState(NamedTuple):
     """The type, content and metadata of a path. The `content` of a symbolic link is its target.
 
-    In a delete, `modified_ns` holds the `fingerprint` of the deleted content. peernode 0.2 ignores that value and
-    writes 0.
+    In a delete, `modified_ns` holds the `fingerprint` of the deleted content, or 0 if that is unknown.
     """
 
     kind: str = ABSENT

@@ -23,8 +23,7 @@ def save_settings(history: Path, settings: DirectorySettings) -> None:
         path = history.with_suffix(".settings")
         path.unlink(missing_ok=True)
         with suppress(OSError), path.open("w") as file:
-            # Version 0.5 ignores settings that have the last field, and then refuses to repair the directory.
-            json.dump(settings if settings.subdirectory else settings[:-1], file)
+            json.dump(settings, file)
             file.flush()
             os.fsync(file.fileno())
 

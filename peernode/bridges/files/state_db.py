@@ -61,11 +61,7 @@ class StateDb:
         """Store path records in one transaction, and remember a digest of any content that they replace."""
         paths = [(path, record) for path, record in paths if record != self.get(path)]
         with self._connection:
-            # Version 0.4 cannot read a record that has the last two fields.
-            rows = (
-                (path, msgpack.packb(record if record.incoming or record.outgoing else record[:-2]))
-                for path, record in paths
-            )
+            rows = ((path, msgpack.packb(record)) for path, record in paths)
             self._connection.executemany("INSERT OR REPLACE INTO paths VALUES (?, ?)", rows)
             for path, record in paths:
                 self._track_content_time(path, record)

@@ -476,11 +476,10 @@ class Backend(ABC):
 
 
 def pack_record(record: RowRecord) -> bytes:
-    """Serialize a record in a form that version 0.4 can read too, unless the record has an `outgoing` send.
+    """Serialize a record as an array of its fields, in which `outgoing` is present only if it is set.
 
-    Version 0.4 lacks the fields `outgoing` and `conflict`. The conflict is therefore stored among the checksums,
-    where it matches no row. Version 0.4 would keep it there for later versions of the row, so it is paired with the
-    context that it describes.
+    The conflict has no position of its own. It is stored among the checksums, where it matches no row, and is paired
+    with the context that it describes.
     """
     *fields, _, outgoing, conflict = record
     notes = [(record.context, conflict)] if conflict else []

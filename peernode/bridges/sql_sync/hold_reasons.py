@@ -5,7 +5,7 @@ A reason on which a later decision depends is stored as its kind. The others are
 
 from __future__ import annotations
 
-from ...text import legacy
+from ...migrations.sql_sync import hold_kind
 
 REVERTED, VANISHED = "reverted", "vanished"
 EXPLANATIONS = {
@@ -27,4 +27,4 @@ def explain(reason: str) -> str:
 
 def is_repairable(reason: str) -> bool:
     """Return whether `sql verify --repair` releases a row that is held for this reason."""
-    return legacy.hold_kind(reason) in (REVERTED, VANISHED)
+    return hold_kind(reason) in (REVERTED, VANISHED)

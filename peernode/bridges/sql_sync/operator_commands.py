@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 import os
 import re
 import time
@@ -12,6 +11,7 @@ from pathlib import Path
 from typing import Any
 
 from ...client import Client, NotFound, PeernodeError
+from ...migrations.sql_sync import table_names
 from ...text.url_passwords import without_passwords
 from ..main_loop import invalid_error
 from ..version_store import VersionStore, VersionWrite
@@ -119,13 +119,6 @@ def problems(backend: Backend, location: str, paused: list[str], held: int) -> l
             f"`peernode sql status {without_passwords(location)}` lists them",
         )
     return messages
-
-
-def table_names(state: dict[str, str]) -> list[str]:
-    """Return the tables that the bridge has last synchronized. Version 0.2 has recorded only their columns."""
-    if "tables" in state:
-        return list(json.loads(state["tables"]))
-    return [name.removeprefix("columns/") for name in state if name.startswith("columns/")]
 
 
 def statuses(backend: Backend, *, with_synced: bool) -> Iterator[dict[str, Any]]:

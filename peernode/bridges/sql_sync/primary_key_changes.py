@@ -1,8 +1,7 @@
 """Distinguishes a primary-key change from a delete, so that unsynchronized tables get ON UPDATE, not ON DELETE.
 
 A key change is replicated as a delete and an insert. A trigger also records both keys in `_pn_moves`, so that the
-delete can carry the new key. It is stored among the conflict ids in `RowBody.resolves`, where version 0.2 ignores
-it.
+delete can carry the new key. It is stored among the conflict ids in `RowBody.resolves`.
 """
 
 from __future__ import annotations

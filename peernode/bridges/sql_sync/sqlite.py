@@ -319,7 +319,7 @@ class SqliteBackend(Backend):
                 if existing.pop(name, None) != sql:
                     self.run(f"DROP TRIGGER IF EXISTS {quoted(name)}")
                     self.run(sql)
-                    if kind != "move":  # the move trigger logs no change, and version 0.2 did not have it
+                    if kind != "move":  # the move trigger logs no change, so none was missed without it
                         lacking.add(table.name)
         for name in existing:
             self.run(f"DROP TRIGGER {quoted(name)}")

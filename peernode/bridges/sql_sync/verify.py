@@ -14,6 +14,7 @@ from typing import Any
 
 from ...client import Client, PeernodeError
 from ...limits import INCOMING_COUNTED_MAX
+from ...migrations.sql_sync import table_names
 from ..main_loop import invalid_error, read_reports
 from ..replica_freshness import CATCH_UP_S, POLL_S, staleness_reasons
 from ..version_store import VersionStore
@@ -23,7 +24,7 @@ from .drift_repair import DriftRepair
 from .hold_reasons import explain
 from .merge import RowMerger
 from .old_deletes import OldRowDeletes
-from .operator_commands import URL, location_of, row_fields, statuses, table_names
+from .operator_commands import URL, location_of, row_fields, statuses
 from .row_versions import decode_store_key, is_valid_body
 
 SyncFinding = dict[str, Any]

@@ -1,14 +1,13 @@
 """The file format of `peernode backup`: JSON Lines with a header, and a trailer that proves completeness.
 
-    {"backup": 1, "cluster_id": "167a0551d745118321e6b82917611534", "node": "a", "made_ms": 1767222000000}
+    {"backup": 3, "cluster_id": "167a0551d745118321e6b82917611534", "node": "a", "made_ms": 1767222000000}
     {"keyspace": "bank", "policy": "coordinated", "voters": ["a", "b", "c"]}
     {"keyspace": "people", "policy": "sharded", "shards": 16, "replicas": 3, "on": ["zone=eu"]}
     {"keyspace": "default", "key": "greeting", "value": "hello"}
     {"backup": "end", "keys": 1, "sha256": "..."}
 
 Key lines are as in jsonl.py, with absolute expiry times. The checksum covers all bytes before the last line. Format
-2 adds the lines of large collections, and format 3 those of blobs. Only a cluster with such data writes them, so that
-older versions can restore all other backups.
+3 is written. Format 2 lacks the lines of blobs, and format 1 also those of large collections.
 
 Input without a header and trailer, such as lines selected from a backup or the output of `kv export`, is read
 without a completeness check.
@@ -50,7 +49,7 @@ from .jsonl import (
 )
 from .text_decoding import TextInput
 
-FORMATS = PLAIN, WITH_COLLECTIONS, WITH_BLOBS = 1, 2, 3
+FORMATS = (1, 2, 3)
 GZIP_MAGIC = b"\x1f\x8b"
 GZIP_LEVEL = 1
 """The gzip level of backups. The default takes several times as long for database pages, and saves little."""
@@ -92,7 +91,7 @@ class BackupWriter:
     def __init__(self, file: BinaryIO, status: StoreInfo, created_ms: float) -> None:
         self._file, self._digest = file, sha256()
         metadata = {"cluster_id": status["cluster_id"], "node": status["name"], "made_ms": int(created_ms)}
-        self.add_line(encode_line({"backup": format_for(status), **metadata}))
+        self.add_line(encode_line({"backup": FORMATS[-1], **metadata}))
 
     def add_keyspace(self, definition: Keyspace) -> None:
         """Write a keyspace definition. Its voters are included only if the operator chose them explicitly."""
@@ -132,13 +131,6 @@ class BackupWriter:
             encode_line({"backup": "end", "keys": keys, **left_out, "sha256": self._digest.hexdigest()})
         )
         self._file.flush()
-
-
-def format_for(status: StoreInfo) -> int:
-    """Return the oldest format that can hold a store's data. Older daemons lack the fields for newer formats."""
-    if status.get("has_blobs"):
-        return WITH_BLOBS
-    return WITH_COLLECTIONS if status.get("collection_rows") else PLAIN
 
 
 def encode_line(fields: dict[str, Any]) -> bytes:

@@ -75,7 +75,7 @@ INCOMPLETE_BLOB = (
 MEMBER_FIELDS = {"name", "name_b64", "value", "value_b64", "expires_ms"}
 COLLECTION_TYPES = ("hash", "set", "zset")
 SHARDED = "sharded"
-"""The policy of a sharded keyspace in a backup. Older versions reject it, instead of copying the keys everywhere."""
+"""The policy of a sharded keyspace in a backup."""
 METADATA_FIELDS = {"backup", "policy"}
 """The fields that mark a line without a key as a backup's header, trailer or keyspace definition."""
 LINE_DECODER = json.JSONDecoder(object_pairs_hook=unique_fields)

@@ -169,7 +169,7 @@ class CommitPipeline:
 
     def _segment_for(self, changes: Changes) -> Segment | None:
         """Return the segment to which `changes` are to be appended, or None if they must bypass the journal."""
-        if changes.blocks or not self._writer.can_append or self._writer.raises_schema(changes):
+        if changes.blocks or not self._writer.can_append:
             return None
         if self._active is not None and self._active.fill >= 1:
             self._throttle(self._active, changes)

@@ -20,7 +20,8 @@ HOLD = """
 import os, pathlib, time
 from peernode.daemon import node_factory, store_repair
 from peernode.runtime import integrity_checks
-from peernode.store import committer, schema, writer
+from peernode.store import committer, database_file, writer
+from peernode.migrations import database
 def held(original, step):
     def run(*arguments, **options):
         gate = pathlib.Path(os.environ["PEERNODE_HOME"], step)
@@ -34,16 +35,16 @@ def held(original, step):
 """A patch whose `held` blocks a function's thread until the test has renamed a gate file."""
 
 START_AND_STOP = {
-    "schema.rewrite_wal": "recovering",
+    "database_file.rewrite_wal": "recovering",
     "writer.StoreWriter._replay": "recovering",
-    "schema._apply_migrations": "migrating",
+    "database._apply_migrations": "migrating",
     "writer.vacuum_if_needed": "compacting",
     "integrity_checks.check": "checking",
     "node_factory.Node": "loading",
     "committer.ThreadCommitter.close": "closing",
 }
 """The steps in their order, each with a word of the reason that `/readyz` gives."""
-NEXT_SCHEMA = "schema.MIGRATIONS += ('',); schema.SCHEMA += 1\n"
+NEXT_SCHEMA = "database.MIGRATIONS += ('CREATE TABLE later (a);',); database.SCHEMA += 1\n"
 
 
 def holding(*steps: str) -> str:

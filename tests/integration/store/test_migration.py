@@ -10,6 +10,8 @@ from pathlib import Path
 
 import pytest
 
+from peernode.migrations import database
+from peernode.migrations.database import SCHEMA, WrongSchema
 from peernode.protocol.core.effects import Stage
 from peernode.protocol.core.rows import Entry, HeadRow
 from peernode.protocol.replica.store import CorruptRow
@@ -18,7 +20,6 @@ from peernode.store import schema
 from peernode.store.check import check
 from peernode.store.reader import StoreReader
 from peernode.store.rebuild import rebuild
-from peernode.store.schema import SCHEMA, SCHEMA_MAX, WrongSchema
 from peernode.store.writer import StoreWriter
 from peernode.version import VERSION
 from tests.sim.power_loss.stores import DROP_SHARD_TABLES
@@ -77,12 +78,24 @@ def test_an_older_file_is_migrated_once(older: Path) -> None:
     assert contents(copy).differences(PLAN.contents[-1]) == []
 
 
+def test_schema_6_is_renumbered_without_a_backup(tmp_path: Path) -> None:
+    """It has the current tables, so the upgrade needs neither space nor time."""
+    path, messages = tmp_path / "store.sqlite", list[str]()
+    with closing(StoreWriter(path)) as writer:
+        writer.apply(PLAN.stages)
+    execute(path, "PRAGMA user_version=6")
+    StoreWriter(path, messages.append).close()
+    with closing(schema.open_reader(path)) as connection:
+        assert (schema.schema_of(connection), messages, [*tmp_path.glob("*.v6")]) == (7, [], [])
+    assert contents(path).differences(PLAN.contents[-1]) == []
+
+
 def test_migration_without_space_for_a_backup_changes_nothing(
     older: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Without space for the backup, migration reports the space needed and leaves the database unchanged."""
     before = older.read_bytes()
-    monkeypatch.setattr(schema, "MIGRATION_SPARE_BYTES", 1 << 60)
+    monkeypatch.setattr(database, "MIGRATION_SPARE_BYTES", 1 << 60)
     with pytest.raises(WrongSchema, match=r"not enough disk space: the migration needs .* MiB are free"):
         StoreWriter(older)
     assert older.read_bytes() == before
@@ -133,7 +146,7 @@ def test_corruption_during_migration_loses_only_corrupt_rows(schema_5: Path) -> 
 @pytest.fixture
 def on_small_disk(schema_5: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Path]:
     """Yield a schema 5 database on a disk with space for its backup, but not for another index."""
-    monkeypatch.setattr(schema, "MIGRATION_SPARE_BYTES", 0)
+    monkeypatch.setattr(database, "MIGRATION_SPARE_BYTES", 0)
     with small_disk(directory := schema_5.with_name("small")):
         yield Path(shutil.copy(schema_5, directory))
 
@@ -165,7 +178,7 @@ def test_newer_schema_is_rejected_with_its_version(daemons: Daemons) -> None:
 
     a.launch()
     assert a.wait() == 1
-    reads = f"this version is {VERSION} and reads up to schema {SCHEMA_MAX}"
+    reads = f"this version is {VERSION} and reads up to schema {SCHEMA}"
     assert a.log.read_text().splitlines()[-2:] == [
         f"peernode: error: {file} was written by peernode 7.1 in schema 99; {reads}",
         "peernode: hint: start the node with that version, or a later one",

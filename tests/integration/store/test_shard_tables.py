@@ -245,7 +245,7 @@ def test_the_stored_format(database: Database) -> None:
     database.commit(ShardRows(2, SAMPLE), DROP)
     checksum = crc32(b"v", crc(77, b"k", NODE, 1, 1, 65536, 0, False))
     expected = {
-        "pragma_user_version": (6,),
+        "pragma_user_version": (7,),
         "replica WHERE dropped": (2, 77, 2, 1, crc(2, 77, 2, 1)),
         "shard_entry": (2, 77, b"k", 1, 1, 65536, 0, checksum ^ 2, 0, b"", b"v"),
         "shard_origin": (2, 1, NODE, 1, 1, b"", crc(NODE, 1, 1, b"", 0) ^ 2, 0),

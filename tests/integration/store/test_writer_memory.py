@@ -9,7 +9,7 @@ import pytest
 from peernode.protocol.core.effects import Stage
 from peernode.protocol.core.rows import Entry, RecordRow
 from peernode.store.changes import Changes
-from peernode.store.schema import open_writer
+from peernode.store.database_file import open_writer
 from peernode.store.table_writer import ChangeWriter
 from peernode.system.memory import release_free_memory, resident_bytes
 

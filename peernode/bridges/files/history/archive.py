@@ -4,9 +4,9 @@ The archive is a directory of two kinds of files, and has no index that could be
 
 - A segment, `TIME-LENGTH-CRC.changes`, describes the versions that were added together at TIME, in nanoseconds of the
   archive's `AgeClock`. Its header, which has that length and checksum, is a MessagePack array of `KeptVersion`. Their
-  arrival times are in a last entry with the path `ARRIVALS`, which version 0.5 skips as unsafe. The contents of the
-  small files and links follow. Version 0.4 wrote `.versions`, in which TIME is that of the wall clock, and
-  is the only date of the changes.
+  arrival times are in a last entry with the path `ARRIVALS`, which no file can have. The contents of the small
+  files and links follow. A segment with the suffix `.versions` is only read: its TIME is that of the wall clock, and
+  is the only date of its changes.
 - `HASH.content` is the content of a large file, which was moved or copied there. Its modification time is then
   set to the `AgeClock`'s time, and the file is made read-only to show that this has been done.
 
@@ -61,7 +61,7 @@ class KeptVersion(NamedTuple):
     that `files recover` replaced. From `certain_ms` to `until_ms`, the path had versions that this machine missed.
     An entry with an empty `summary` records only such a gap. The times are in cluster time.
 
-    `arrived_ms` is when the replacement reached this machine, or 0 if it was made here or kept by version 0.5. With
+    `arrived_ms` is when the replacement reached this machine, or 0 if it was made here or is not recorded. With
     an empty `summary`, it is the arrival of a new path.
     """
 

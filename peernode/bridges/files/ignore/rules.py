@@ -5,13 +5,11 @@ from __future__ import annotations
 import os
 import re
 import stat
-from collections.abc import Callable, Iterable
+from collections.abc import Iterable
 from contextlib import suppress
 from functools import lru_cache
 from pathlib import Path
 from typing import NamedTuple
-
-from pathspec import GitIgnoreSpec
 
 from ....text.pasted_input import NotUtf8Error, decode_utf8
 from ...main_loop import invalid_error
@@ -159,22 +157,3 @@ def parse_file(path: bytes, content: bytes) -> IgnoreFile:
             location = f"line {line_number} of {os.fsdecode(path)}, `{os.fsdecode(line.rstrip())}`,"
             file.errors.append(f"{location} is not a valid pattern: {error}")
     return file
-
-
-def ignored_by_version_0_2(root: Path) -> Callable[[bytes, bool], bool]:
-    """Return a test for the paths that version 0.2 ignored. It used `pathspec`, which differs from git."""
-    lines = list(DEFAULT_IGNORES)
-    for line in os.fsdecode(read_ignore_file(root, IGNORE_FILE)).splitlines():
-        with suppress(ValueError, re.error):
-            GitIgnoreSpec.from_lines([line])
-            lines.append(line)
-    rules = GitIgnoreSpec.from_lines(lines)
-
-    @lru_cache(CACHED_PATHS_MAX)
-    def is_ignored(path: bytes, is_directory: bool) -> bool:
-        parent, original = path.rpartition(b"/")[0], CONFLICT_SUFFIX.sub(b"", path)
-        if parent and is_ignored(parent, True):
-            return True
-        return original != IGNORE_FILE and rules.match_file(os.fsdecode(original) + "/" * is_directory)
-
-    return is_ignored

@@ -4,10 +4,8 @@ A file is identified by the reference of its blob, so every bridge must choose t
 constants in this module are part of the format. The boundaries depend on the content, so an insertion changes only
 nearby chunks. A rolling hash would be too slow in Python, so they are found by searching for an anchor.
 
-A value that names a blob starts with its reference. A bridge of version 0.2 overwrites a value that it cannot decode,
-so the reference doubles as the start of a MessagePack array. That bridge sees a version with a long change id, whose
-body is a link to an absolute path. It refuses to create the link, reports the path as skipped, and preserves the
-value when it resolves a conflict.
+A value that names a blob starts with its reference. The reference doubles as the start of a MessagePack array,
+so the value also decodes as a version with a long change id, whose body is a link to an absolute path.
 """
 
 from __future__ import annotations

@@ -16,6 +16,7 @@ from collections.abc import Callable
 from contextlib import suppress
 from zlib import crc32
 
+from ....migrations.files_state import HAS_VOLUMES, lacks_mounts
 from ..disk.directory_io import SyncedDirectory, UnreadContent
 from ..path_versions import ABSENT, PathState, display_path, is_within, parents_of, size_of
 from ..state_db import StateDb
@@ -84,14 +85,14 @@ class VolumeMonitor:
             before, now = recorded.get(path, NOT_MOUNTED), current.get(path, NOT_MOUNTED)
             if before == now or is_within(path, blocked):
                 continue
-            if not before and self._is_unchanged_since_0_2(path):
+            if not before and self._was_mounted_unrecorded(path):
                 self._state_db.set_volume(path, now)
             elif is_resumed or self._has_all_files(path, is_mounted=bool(now)):
                 accept(path)
                 self._state_db.set_volume(path, now)
             else:
                 blocked[path] = self._describe(path, is_mounted=bool(now))
-        self._state_db.set_meta("has_volumes", True)
+        self._state_db.set_meta(HAS_VOLUMES, True)
         self._checked, self.blocked = (recorded, current), blocked
         if is_resumed:
             (self._directory.root / os.fsdecode(RESUME_FILE)).unlink(missing_ok=True)
@@ -107,14 +108,11 @@ class VolumeMonitor:
         except OSError:
             return "unreadable"
 
-    def _is_unchanged_since_0_2(self, path: bytes) -> bool:
-        """Return whether an unrecorded mount is consistent with a state database written by version 0.2.
-
-        That version did not record mounts, so the recorded inode number of the directory is compared instead.
-        """
+    def _was_mounted_unrecorded(self, path: bytes) -> bool:
+        """Return whether a state that lists no mounts has seen this one, judging by the directory's inode number."""
         signature = self._state_db.get(path).signature
         with suppress(OSError):
-            return "has_volumes" not in self._state_db.meta and (
+            return lacks_mounts(self._state_db.meta) and (
                 not signature or signature[1:2] == self._directory.signature(path)[1:2]
             )
         return False

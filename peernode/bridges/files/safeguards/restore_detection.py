@@ -25,6 +25,7 @@ from contextlib import suppress
 from enum import Enum, auto
 from typing import NamedTuple
 
+from ....migrations.files_state import lacks_mounts
 from ...forgotten_deletes import ForgottenDeletes
 from ..comparison.verify import FileHasher
 from ..disk.directory_io import SyncedDirectory, UnreadContent, signature_of
@@ -118,7 +119,7 @@ class RestoreDetector:
         """Directories that are restored unless a large file in them is new. Their paths must not be merged yet."""
         self._hasher: FileHasher | None = None
         self._busy_s = self._removed_s = self._appeared_s = -math.inf
-        self._is_upgrading = bool(state_db.records) and "has_volumes" not in state_db.meta
+        self._is_upgrading = bool(state_db.records) and lacks_mounts(state_db.meta)
 
     def begin_iteration(self, now_s: float) -> None:
         """Start an iteration of the main loop: clear the stat cache and discard expired evidence."""
@@ -411,8 +412,8 @@ class RestoreDetector:
         """Return whether a replaced directory contains one of its previous files, which suggests a restore.
 
         Replacement alone is not evidence, because `rm -r cache; mkdir cache` and `git checkout` do it deliberately.
-        Right after an upgrade the result is always True: the directory may be the mount point of a missing volume,
-        and version 0.2 did not record mounts.
+        If the state did not list the mounts, the result is always True: the directory may be the mount point of a
+        missing volume.
         """
         records = (self._state_db.get(directory + b"/" + name) for name in self._names_in(directory))
         return self._is_upgrading or any(record.local.kind != ABSENT for record in records)

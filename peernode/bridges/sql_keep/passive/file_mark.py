@@ -14,7 +14,7 @@ class FileMark(NamedTuple):
     counter: int
     schema: int
     pages: int
-    """This and `schema` are 0 in a mark that version 0.6 has stored."""
+    """This and `schema` are 0 if the stored mark lacks them."""
 
     def is_same_file(self, other: FileMark) -> bool:
         return (self.inode, self.generation) == (other.inode, other.generation)

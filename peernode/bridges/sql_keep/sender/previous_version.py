@@ -17,6 +17,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from ....client import Client, NotFound
+from ....migrations.sender_state import remove_previous_database
 from ....system.atomic_files import replace_file, sync_directory
 from ..copies.recovery import write_database
 from ..passive.spool import check_room
@@ -49,7 +50,7 @@ class PreviousVersion:
         """Make the stored version `head` the previous one."""
         self._save(Kept(head, [head.total], 0))
         self._pages_path.unlink(missing_ok=True)
-        self._path.with_suffix(".db").unlink(missing_ok=True)  # the previous version of 0.6
+        remove_previous_database(self._path.parent)
 
     def rebase(self, image: PageChecksums) -> bool:
         """Copy the pages that a new base image with these checksums lacks. Return False if that is impossible."""

@@ -81,8 +81,7 @@ class FileHead(NamedTuple):
     generation: int = 0
     """A number that identifies the base image (a full copy), or 0 if there is none.
 
-    This field and the following ones are stored only if there is a base image. peernode 0.2 rejects unknown fields,
-    so it cannot overlook a base image.
+    This field and the following ones are stored only if there is a base image.
     """
     base_pages: int = 0
     overlay_writes: int = 0

@@ -40,10 +40,7 @@ PAGE_PREFIX = b"page/"
 LOG_PREFIX = b"log/"
 BASE_KEY, OVERLAY_PREFIX = b"base", b"overlay/"
 OWNER_KEY = b"owner"
-"""The key that stores the owner of the writer's file.
-
-It is separate from the `FileHead`, in which version 0.2 rejects unknown fields.
-"""
+"""The key that stores the owner of the writer's file. It is separate from the `FileHead`."""
 COMPACTION_CHUNKS_MAX = 25
 """The maximum number of log chunks compacted in one step. New changes are not published during a step."""
 

@@ -4,8 +4,8 @@ The state is synced before each write. A record that it does not list was theref
 clone of this machine, or by this machine before its disk was restored from an old copy.
 
 A sender has a directory in the peernode home, and creates nothing next to its database. If a state file is there
-already (the *sidecar*, such as `app.db-peernode` for `app.db`), from version 0.5 or from `sql recover --take-over`,
-the state stays in that file, in the format of 0.5.
+already (the *sidecar*, such as `app.db-peernode` for `app.db`), as after `sql recover --take-over`, the state stays
+in that file.
 """
 
 from __future__ import annotations
@@ -19,6 +19,7 @@ from itertools import count
 from pathlib import Path
 
 from ....limits import SENT_VERSIONS_SAVED_MAX, WRITER_TERMS_KEPT
+from ....migrations.sender_state import current_ending, current_fields
 from ....system.atomic_files import replace_file, sync_directory
 from ....system.daemon_registry import make_directories
 from ...database_lock import sender_directory
@@ -49,9 +50,9 @@ class Worth(IntEnum):
 
     @classmethod
     def of(cls, saved: Path) -> Worth:
-        """Return the worth that ends the name of a saved version. Version 0.6 wrote `larger` for `spare`."""
-        endings = {"spare": cls.SPARE, "larger": cls.SPARE, "reported": cls.REPORTED}
-        return endings.get(saved.name.rpartition("-")[2], cls.REPLACED)
+        """Return the worth that ends the name of a saved version."""
+        endings = {"spare": cls.SPARE, "reported": cls.REPORTED}
+        return endings.get(current_ending(saved.name.rpartition("-")[2]), cls.REPLACED)
 
 
 @dataclass
@@ -138,7 +139,7 @@ class SenderFiles:
         self.former_record = self.directory / "inodes"
         """The list of the database's current and replaced inodes that may still be in use."""
         self._mark_path = self.directory / "mark"
-        """A second copy of a state that is next to the database, because the format of 0.5 has no mark."""
+        """A second copy of a state that is next to the database, because that file has no mark."""
 
     @property
     def has_sidecar(self) -> bool:
@@ -236,7 +237,7 @@ class SenderFiles:
     def saved_paths(self, state: SenderState) -> list[Path]:
         """Return the paths of the replaced database versions that this sender has saved, and that still exist.
 
-        Version 0.5 saved them next to the database.
+        Each is in the sender's directory, or next to the database.
         """
         places = self.directory, self._database.parent
         return [
@@ -282,7 +283,7 @@ class SenderFiles:
 def write_sidecar(database: Path, state: SenderState) -> None:
     """Store the state of `sql keep --send-only` next to the database, in a file with the suffix `-peernode`.
 
-    The fields that version 0.5 rejects are left out. Raises OSError.
+    The mark is left out. Raises OSError.
     """
     fields = {name: value for name, value in _fields_of(state).items() if name != "mark"}
     _write_state(sidecar_path(database), fields)
@@ -314,9 +315,8 @@ def _last_write(state: SenderState) -> str:
 def _fields_of(state: SenderState) -> dict[str, object]:
     """Return a sender's state in its stored form.
 
-    Version 0.5 rejects unknown fields, so two newer ones are stored inside `sent`: `term_start` under the key 0, and
-    `seen` under negated fencing tokens. The mark has the nine fields of version 0.6, which ignores the sixth and the
-    eighth if the field after each is empty.
+    Two fields are stored inside `sent`: `term_start` under the key 0, and `seen` under negated fencing tokens. The
+    mark has nine elements, of which the fifth is derived, the seventh is 0 and the ninth is empty.
     """
     extras = {-fence: records for fence, records in state.seen.items()}
     extras |= {0: state.term_start} if state.term_start else {}
@@ -330,10 +330,9 @@ def _read_state(path: Path) -> SenderState | None:
     if not os.access(path, os.F_OK):  # its name may also be too long to exist
         return None
     with suppress(FileNotFoundError, ValueError, TypeError, AttributeError, IndexError):
-        fields = json.loads(path.read_bytes())
-        fields.pop("was_missing", None)  # from version 0.6
+        fields = current_fields(json.loads(path.read_bytes()))
         if mark := fields.get("mark"):
-            fields["mark"] = FileMark._make([*mark[:4], *((0, 0) if mark[6] else (mark[5], mark[7]))])
+            fields["mark"] = FileMark._make([*mark[:4], mark[5], mark[7]])
         state = SenderState(**fields)
         counts = {int(fence): int(records) for fence, records in state.sent.items()}
         state.sent = {fence: records for fence, records in counts.items() if fence > 0}

@@ -4,7 +4,7 @@ A record is `MAGIC`, the length and the CRC of its body, and the body in Message
 the segment, so that a page's content cannot pass for a record when a reader searches for the next one after damage.
 
 A `Mark` describes a state of the database. Its arrival time is a record of its own, just before it. It has
-`ARRIVAL_MAGIC`, so that version 0.5 skips it.
+`ARRIVAL_MAGIC`, and may be missing.
 """
 
 from __future__ import annotations
@@ -25,8 +25,8 @@ class Mark(NamedTuple):
     """The undo log's record of a state that the copy has had. All fields but the last two are as in `FileHead`.
 
     `at_ms` is when the state was published, according to the writer. `arrived_ms` is when the copy reached the state,
-    by the clock of its own node. Version 0.5 did not record that time, so in its records `arrived_ms` equals `at_ms`,
-    and `has_arrival` is false.
+    by the clock of its own node. If that time is not recorded, `arrived_ms` equals `at_ms`, and
+    `has_arrival` is false.
     """
 
     at_ms: int
