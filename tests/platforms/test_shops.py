@@ -88,7 +88,7 @@ def test_a_shop_of_the_newest_release_is_upgraded_and_returns(bare_chain, tmp_pa
 
 
 def upgrade_and_return(chain, commit, directory):
-    """Set up a shop of a release, and switch it to and fro, ending with this version. Return the release's recipe."""
+    """Set up a shop of a release, and switch it to and fro, ending with this version."""
     server, shop = chain.server, chain.shop
     old_source, old_version = source_of(commit, directory), VERSIONS[commit]
     old = Recipe(old_source / "docs/recipes/shops/README.md")
@@ -119,7 +119,6 @@ def upgrade_and_return(chain, commit, directory):
         chain.check(version)
         assert count_copies(shop) == 1
     assert "ExecStart=/opt/peernode/bin/python3 " in shop.run("runuser -u till -- peernode service run")
-    return old
 
 
 def test_a_shop_with_a_problem_gets_only_a_version_that_is_no_worse(bare_chain):

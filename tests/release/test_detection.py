@@ -25,7 +25,7 @@ ROUTES, METRICS = "http/routes.py", "http/metrics.py"
 
 PORT_EDITS = {
     "HTTP routes > GET /livez: it is gone": (ROUTES, '"/livez"', '"/alive"'),
-    "HTTP routes > DELETE /v1/kv/{key}: it is gone": (ROUTES, '"DELETE"', '"POST"'),
+    "HTTP routes > DELETE /v1/kv/{key}: it is gone": (ROUTES, '("DELETE", "/v1/kv', '("POST", "/v1/kv'),
     "HTTP routes > GET /v1/events > parameters: pattern is gone": (ROUTES, '("pattern",)', "()"),
     "metrics > peernode_tombstones: it is gone": (METRICS, '"tombstones"', '"markers"'),
     "metrics > peernode_link_faults_total > labels: fault is gone": (

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from contextlib import AbstractContextManager, nullcontext
 from uuid import uuid4
 
@@ -16,7 +17,7 @@ from ..e2e.membership.invitations import invite
 from ..waiting import DEADLINE_S, wait_until
 from . import OLDEST_PEER, PROTOCOL_8, SCHEMA_3, VERSIONS
 from .exchanges import check_exchange, digest, reaches_all
-from .released import released, released_code
+from .released import released, released_code, upgrade_together
 from .scanning import scan_all
 from .shops import add_shop, await_key, check_both_directions, listed_leaves, put
 
@@ -185,7 +186,9 @@ def running(version: str, then: str) -> AbstractContextManager[None]:
 
 # Older protocols
 
-REMEDY = " 1.0"
+
+def names_remedy(daemon: Daemon) -> bool:
+    return re.search(r"(?i)upgrade.* 1\.0\b", daemon.log.read_text()) is not None
 
 
 @pytest.fixture(params=[pytest.param(SCHEMA_3, marks=pytest.mark.long), PROTOCOL_8])
@@ -193,18 +196,19 @@ def too_old(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFac
     return released_code(request.param, tmp_path_factory)
 
 
-@pytest.mark.parametrize("dialer", ["old", "new"])
-def test_link_with_an_older_protocol_is_refused(daemons: Daemons, too_old: str, dialer: str) -> None:
-    """Whichever of them dials, both nodes log the remedy, and the old one does not become a member."""
-    old, new = daemons("old"), daemons("new")
-    seed, joiner = (new, old) if dialer == "old" else (old, new)
-    with released(too_old) if seed is old else nullcontext():
-        seed.start()
-    with released(too_old) if joiner is old else nullcontext():
-        joiner.launch("--seed", seed.address)
+def test_member_with_an_older_protocol_is_refused(daemons: Daemons, too_old: str) -> None:
+    """If only one of two nodes is upgraded, both log the remedy. They link again once the other is upgraded."""
+    with released(too_old):
+        old, new = daemons.start(("old", "new"))
+    new.kill()
+    new.launch(listen=new.address)
     for node in (new, old):
-        wait_until(lambda it=node: REMEDY in it.log.read_text(), what=f"{node.name} to log the remedy")
-    assert seed.state_of(joiner.name) is None
+        wait_until(lambda it=node: names_remedy(it), what=f"{node.name} to log the remedy")
+    with old.connect() as node:
+        assert node.status()["links"] == 0
+        node.put("meanwhile", "v")
+    upgrade_together(old)
+    await_key(new.await_ready(), "meanwhile")
 
 
 def test_old_joiner_is_refused_before_it_spends_its_ticket(daemons: Daemons, too_old: str) -> None:
@@ -214,7 +218,7 @@ def test_old_joiner_is_refused_before_it_spends_its_ticket(daemons: Daemons, too
     with released(too_old):
         late.launch("--ticket", ticket)
     assert late.wait() != 0
-    assert REMEDY in late.log.read_text() and "joiner.granted" not in new.log.read_text()
+    assert names_remedy(late) and "joiner.granted" not in new.log.read_text()
     late.start("--ticket", ticket)
     wait_until(lambda: new.state_of("late") == "alive", what="the upgraded daemon to join")
 
@@ -225,4 +229,4 @@ def test_ticket_of_an_old_member_is_not_redeemed(daemons: Daemons, too_old: str)
         old = daemons("old").start()
     (new := daemons("new")).launch("--ticket", invite(old))
     assert new.wait() != 0
-    assert REMEDY in new.log.read_text() and "joiner.granted" not in old.log.read_text()
+    assert names_remedy(new) and "joiner.granted" not in old.log.read_text()

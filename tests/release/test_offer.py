@@ -72,12 +72,7 @@ GET_RESPONSE = "answers > commands > get"
         (GET, "key", "name", "key is gone"),
         (GET, "(key, *, keyspace", "(keyspace, key, *, keyspace", "key is no longer parameter 1"),
         (GET, "level=None", "level='local'", "level was None if not told, is 'local'"),
-        (
-            GET,
-            "await (",
-            "(",
-            "was await (key, *, keyspace=None, level=None), is (key, *, keyspace=None, level=None)",
-        ),
+        (GET, "await (", "(", "max_lag=None), is (key, *, keyspace=None"),
         (PUT, "value, keyspace='default'", "value, ttl_ms=None, keyspace='default'", "keyspace is no longer"),
         (f"{GET_RESPONSE} > version", "string", "number", "was string, is number"),
         (f"{GET_RESPONSE} > version", "string", "null|string", "was string, is null|string"),

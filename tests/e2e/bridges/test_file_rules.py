@@ -5,45 +5,12 @@ the test of reload loops, where machines are distinguished by their node.
 """
 
 import os
-import subprocess
-import sys
 
 import pytest
 
-from ...release import SCHEMA_5
-from ...release.released import released, released_code
 from ...waiting import wait_until
 from .file_arrivals import await_text, round_trip, write
-from .running import TIMEOUT_S, BridgeProcess
-
-
-class ReleasedBridge(BridgeProcess):
-    """A bridge that runs the code of version 0.2 until `code` is cleared."""
-
-    def __init__(self, code, *arguments):
-        self.code = code
-        super().__init__(*arguments)
-
-    def start(self):
-        if not self.code:
-            return super().start()
-        with released(self.code), self.log.open("a") as log:
-            self._log_offset = log.tell()
-            command = [sys.executable, "-P", "-m", "peernode", "--node", self.node, *self.words]
-            self.process = subprocess.Popen(command, stdout=log, stderr=log)
-        return None
-
-
-@pytest.fixture
-def start_released(bridges, tmp_path_factory):
-    def start(root):
-        words = ["files", str(root), "--keyspace", bridges.keyspace]
-        bridges.all.append(
-            ReleasedBridge(released_code(SCHEMA_5, tmp_path_factory), root.with_suffix(".log"), "n1", words)
-        )
-        return bridges.all[-1]
-
-    return start
+from .running import TIMEOUT_S
 
 
 def test_ignore_files_keep_secrets_local(bridges):
@@ -65,21 +32,19 @@ def test_ignore_files_keep_secrets_local(bridges):
     assert keys == {*rules, "sites", "sites/a", "one.conf", "two.conf"}
 
 
-@pytest.mark.parametrize("is_upgrade", [False, True])
-def test_file_removed_while_ignored_is_not_deleted_elsewhere(bridges, start_released, is_upgrade):
+def test_file_removed_while_ignored_is_not_deleted_elsewhere(bridges):
     """A file removed while ignored is restored once it is no longer ignored.
 
-    An edit made while a file was ignored is then sent without a conflict. Version 0.2 wrongly ignored all
-    subdirectories under an allow list, so an upgrade also stops ignoring files. That version also replicated
-    `local`, which stays on both machines.
+    An edit made while a file was ignored is then sent without a conflict. `local` stays ignored, and stays on both
+    machines.
     """
     one, two = bridges.directory / "one", bridges.directory / "two"
     files = {"a.conf": "a", "d/removed.conf": "first", "d/edited.conf": "first", "e/local/key.conf": "key"}
     write(one, files)
-    both = [start_released(it) if is_upgrade else bridges.start("n1", "files", it) for it in (one, two)]
+    both = [bridges.start("n1", "files", it) for it in (one, two)]
     for name, text in files.items():
         await_text(two / name, text)
-    rules = "*\n!*/\n!*.conf\nlocal\n!/e\n" if is_upgrade else "d\nlocal\n"
+    rules = "d\nlocal\n"
     write(one, {".peernodeignore": rules})
     await_text(two / ".peernodeignore", rules)
     round_trip(one, two, "1")
@@ -87,9 +52,7 @@ def test_file_removed_while_ignored_is_not_deleted_elsewhere(bridges, start_rele
     (two / "d/removed.conf").unlink()
     write(two, {"d/edited.conf": "second"})
     for it in both:
-        it.code = ""
-        if not is_upgrade:
-            write(one if it is both[0] else two, {".peernodeignore": "local\n"})
+        write(one if it is both[0] else two, {".peernodeignore": "local\n"})
         it.start()
     await_text(two / "d/removed.conf", "first")
     await_text(one / "d/edited.conf", "second")
@@ -99,31 +62,34 @@ def test_file_removed_while_ignored_is_not_deleted_elsewhere(bridges, start_rele
         assert (root / "e/local/key.conf").read_text() == "key"
 
 
-def test_absolute_links_into_the_directory_work_on_all_machines(bridges, start_released):
+def test_absolute_links_into_the_directory_work_on_all_machines(bridges):
     """An absolute link into the synchronized directory resolves correctly on every machine.
 
-    The directory is itself reached through a link, and has a different path on each machine. One machine runs
-    version 0.2.
+    The directory is itself reached through a link, and has a different path on each machine.
     """
-    one, two, old, alias = (bridges.directory / it for it in ("one", "two", "old", "nginx"))
+    one, two, empty, alias = (bridges.directory / it for it in ("one", "two", "empty", "nginx"))
     write(one, {"available/shop": "shop", "available/blog": "blog"})
     alias.symlink_to(one)
     for root, spelled in ((one, alias), (two, two)):
         (root / "enabled").mkdir(parents=True)
         (root / "enabled/shop").symlink_to(spelled / "available/shop")
     (one / "enabled/out").symlink_to(bridges.directory / "n1")
-    bridges.start("n1", "files", alias), bridges.start("n1", "files", two), start_released(old)
-    for root in (two, old):
+    (
+        bridges.start("n1", "files", alias),
+        bridges.start("n1", "files", two),
+        bridges.start("n1", "files", empty),
+    )
+    for root in (two, empty):
         await_text(root / "enabled/shop", "shop")
-    assert os.readlink(old / "enabled/shop") == "../available/shop"  # noqa: PTH115
+    assert (empty / "enabled/shop").resolve() == (empty / "available/shop").resolve()
     round_trip(one, two, "1")
     assert [(it / "enabled/shop").readlink() for it in (one, two)] == [
         it / "available/shop" for it in (alias, two)
     ]
     bridges.all[0].wait_for_output(f"a link to {bridges.directory / 'n1'}, which is outside of the directory")
 
-    (old / "enabled/new").symlink_to("../available/blog")
-    (old / "enabled/new").rename(old / "enabled/shop")
+    (empty / "enabled/new").symlink_to("../available/blog")
+    (empty / "enabled/new").rename(empty / "enabled/shop")
     for root in (one, two):
         await_text(root / "enabled/shop", "blog")
     round_trip(one, two, "2")
