@@ -28,6 +28,9 @@ ip link set lo up
 """
 """The script that runs first. `$0` is the directory of unpacked packages."""
 
+FORMER_DEPENDENCIES = ("pathspec",)
+"""What 1.0 needs, and today's code does not."""
+
 
 def debian_root(downloads):
     """Return Debian 13 with systemd and Python 3.13."""
@@ -37,10 +40,12 @@ def debian_root(downloads):
     return downloads.debian_root("trixie", packages.split(), variant="apt")
 
 
-def dependency_wheels(downloads):
-    """Return the wheels of peernode's dependencies for the Python of `debian_root`."""
+def dependency_wheels(downloads, *requirements):
+    """Return the wheels of peernode's dependencies, or of `requirements`, for the Python of `debian_root`."""
     machine = os.uname().machine
-    return downloads.wheels("3.13", [f"manylinux{glibc}_{machine}" for glibc in ("_2_34", "_2_28", "2014")])
+    return downloads.wheels(
+        "3.13", [f"manylinux{glibc}_{machine}" for glibc in ("_2_34", "_2_28", "2014")], *requirements
+    )
 
 
 def unpacked(downloads, *packages):

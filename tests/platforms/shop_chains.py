@@ -13,7 +13,7 @@ from ..e2e.harness.old_releases import NoHistory, extract_commit, skip
 from ..e2e.nat.shops.chain import Recipe
 from ..waiting import DEADLINE_S, wait_until
 from .booting import Machine, connect
-from .namespaces import debian_root, dependency_wheels, unpacked
+from .namespaces import FORMER_DEPENDENCIES, debian_root, dependency_wheels, unpacked
 
 SERVER_ADDRESS, SHOP_ADDRESS = "192.0.2.1", "192.0.2.2"
 INSTALL = """/opt/peernode/bin/pip install -q --no-index --find-links /wheels peernode=={version}
@@ -97,12 +97,13 @@ def tools(downloads):
 
 @pytest.fixture(scope="module")
 def layers(downloads, tools, work_directory):
-    """Return the layers of a disk whose /opt/peernode has only the dependencies."""
+    """Return the layers of a disk whose /opt/peernode has only the dependencies, also those of 1.0."""
     root, wheels = debian_root(downloads), dependency_wheels(downloads)
+    former = dependency_wheels(downloads, *FORMER_DEPENDENCIES)
 
     def install(target):
         machine = Machine(work_directory / "dependencies", tools, [root])
-        shutil.copytree(wheels, machine.disk / "wheels")
+        shutil.copytree(former, shutil.copytree(wheels, machine.disk / "wheels"), dirs_exist_ok=True)
         try:
             machine.boot().run(
                 "python3 -m venv /opt/peernode; /opt/peernode/bin/pip install --no-index /wheels/*"
@@ -112,7 +113,7 @@ def layers(downloads, tools, work_directory):
         target.mkdir()
         shutil.move(machine.disk / "opt", target)
 
-    return [downloads.kept("dependencies", (root.name, wheels.name), install), root]
+    return [downloads.kept("dependencies", (root.name, wheels.name, former.name), install), root]
 
 
 def with_version(commands, version):

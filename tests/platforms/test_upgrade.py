@@ -22,7 +22,7 @@ from ..release import NEWEST, VERSIONS
 from ..waiting import DEADLINE_S, wait_until
 from .booting import Machine, connect_to_switch
 from .downloads import build_wheel
-from .namespaces import dependency_wheels
+from .namespaces import FORMER_DEPENDENCIES, dependency_wheels
 from .shop_chains import (
     AS_TILL,
     INSTALL,
@@ -228,7 +228,10 @@ def company(downloads, tools, layers, wheel, work_directory):
             shutil.copy(
                 Path(__file__).with_name("workload.py"), shutil.copytree(recipe, disk / "usr/local/bin")
             )
-            shutil.copytree(dependency_wheels(downloads), disk / "wheels")
+            for requirements in ((), FORMER_DEPENDENCIES):
+                shutil.copytree(
+                    dependency_wheels(downloads, *requirements), disk / "wheels", dirs_exist_ok=True
+                )
             shutil.copytree(layers[0] / "opt", disk / "opt", symlinks=True)
             for file in (wheel, old_wheel):
                 shutil.copy(file, disk / "wheels")

@@ -4,6 +4,9 @@ Each one is either outside the compatibility promise or the fix of an incorrect 
 """
 
 LOSSES = {
+    "answers > commands > keyspace create: primary > primary: was string, is null": (
+        "the answer does not wait for the first lease; 1.0 also answers null if the lease is not stored yet"
+    ),
     "log events > redis.hash_not_merged: it is gone": (
         "it reported a failed merge of packed hashes, which were written only while a member was older than 0.3"
     ),

@@ -87,11 +87,12 @@ class ResponseRecorder:
 
     @contextmanager
     def background(self, command: str, *arguments: str) -> Iterator[BackgroundCommand]:
-        """Run a command in the background, and kill it at the end of the block."""
+        """Run a command in the background, on n1 unless it names a node, and kill it at the end of the block."""
+        node = () if command == "run" or "--node" in arguments else ("--node", "n1")
         with NamedTemporaryFile(dir=self.home, prefix=command, suffix=".log", delete=False) as stderr:
             log = Path(stderr.name)
             process = subprocess.Popen(
-                [*self._command(command), *arguments],
+                [*self._command(command), *node, *arguments],
                 stdout=subprocess.PIPE,
                 stderr=stderr,
                 env=self._environment,
