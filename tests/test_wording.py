@@ -56,8 +56,6 @@ EXCEPTIONS = {
     ("runtime/disk_health.py", "folder="): "a field of the log event `store.slow`",
     ("sql_keep/shared/page*.py", "reigns"): "a field of `FileHead`, which is stored with its field names",
     ("sql_sync/syncer.py", "made anew"): "a value that `sql sync` stores in the user's database",
-    ("release/differences.py", "cannot say goodbye"): "the output of an earlier release",
-    ("release/differences.py", "decide anew"): "the output of an earlier release",
     ("workloads/counters.py", "tallies {swarm.seed}"): "a random seed, on which pinned runs depend",
     ("tests/*.py", "get_closest_marker"): "pytest's API",
     ("tests/*.py", "iter_markers"): "pytest's API",

@@ -128,6 +128,18 @@ def tags(node: Daemon, name: str) -> dict[str, str]:
         return next(member["tags"] for member in client.members() if member["name"] == name)
 
 
+def test_release_restores_todays_backup(daemons: Daemons, then: str) -> None:
+    """A backup that is made after the upgrade still serves after a return."""
+    backup = str(daemons.home / "backup.jsonl")
+    put(new := daemons("new").start(), "saved")
+    assert (done := daemons.command("backup", backup)).returncode == 0, done
+    assert new.terminate() == 0
+    with released(then):
+        old = daemons("old", "other").start()
+        assert (done := daemons.command("--cluster", "other", "restore", backup)).returncode == 0, done
+    await_key(old, "saved")
+
+
 # Leaves
 
 

@@ -96,8 +96,9 @@ def test_files_continues_through_an_upgrade(machines, steps):
 
 @pytest.mark.parametrize("commit", [OLDEST_PEER])
 def test_files_runs_on_a_daemon_of_the_other_version(machines):
-    """Small and large files, and deletes, travel in both directions."""
-    cross_versions(*machines)
+    """Small and large files, and deletes, travel in both directions. The release then continues today's state."""
+    a, b = machines
+    cross_versions(a, b)
     directories = [machine.directory for machine in machines]
     for machine in machines:
         machine.start_bridge("files", machine.directory)
@@ -108,6 +109,12 @@ def test_files_runs_on_a_daemon_of_the_other_version(machines):
         await_contents(files_in, directories, expected)
         (directory / "small").unlink()
         await_contents(files_in, directories, {"large": expected["large"]})
+    a.stop_bridge()
+    (a.directory / "large").unlink()
+    (a.directory / "new").write_text("offline")
+    a.code = b.code
+    a.start_bridge()
+    await_contents(files_in, directories, {"new": "offline"})
 
 
 @pytest.mark.long

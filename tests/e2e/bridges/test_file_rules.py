@@ -1,6 +1,6 @@
 """Tests of ignore files, symbolic links and the reload command of `peernode files`.
 
-They include mixed operation with, and upgrades from, a bridge of version 0.2. All bridges use one node, except in
+All bridges use one node, except in
 the test of reload loops, where machines are distinguished by their node.
 """
 

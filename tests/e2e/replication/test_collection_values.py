@@ -220,7 +220,7 @@ def test_restore_completes_only_a_collection_that_it_had_begun(site, tmp_path):
     site.run("backup", str(whole))
     header, first_part, *_ = whole.read_text().splitlines()
     partial.write_text(first_part)
-    assert json.loads(header)["backup"] == 2
+    assert json.loads(header)["backup"] == 3
     site.redis("DEL", "big")
     site.run("restore", str(partial))
     assert 0 < len(site.fields("big")) < len(LARGE)

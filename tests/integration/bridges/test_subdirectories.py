@@ -75,12 +75,13 @@ def test_the_checksum_of_a_subdirectory_is_no_total() -> None:
     assert summary == BridgeSummary("files", "/p", "k", "idle", subdirectory="a", subtotal="7")
 
 
-def test_the_settings_of_a_whole_directory_keep_their_format(tmp_path: Path) -> None:
-    """Version 0.5 reads exactly four fields."""
-    for subdirectory, count in (("", 4), ("a", 5)):
+def test_the_settings_of_a_whole_directory_have_two_forms(tmp_path: Path) -> None:
+    """They are read with an empty subdirectory, and without that field."""
+    for subdirectory in ("a", ""):
         save_settings(tmp_path / "x", settings := DirectorySettings("k", 1, 1.0, True, subdirectory))
-        assert len(json.loads((tmp_path / "x.settings").read_text())) == count
         assert read_settings(tmp_path / "x") == settings
+    (tmp_path / "x.settings").write_text(json.dumps(settings[:4]))
+    assert read_settings(tmp_path / "x") == settings
 
 
 def test_the_guard_against_an_emptied_directory_lists_nothing_while_a_file_stays(
