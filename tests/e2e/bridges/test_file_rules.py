@@ -1,7 +1,6 @@
 """Tests of ignore files, symbolic links and the reload command of `peernode files`.
 
-All bridges use one node, except in
-the test of reload loops, where machines are distinguished by their node.
+All bridges use one node, except in the test of reload loops, where machines are distinguished by their node.
 """
 
 import os

@@ -26,6 +26,7 @@ from peernode.net.tls_stream import TlsStream
 from peernode.protocol.identity.certificates import issue, to_pem
 from peernode.protocol.identity.tickets import JoinChallenge, JoinGranted, JoinRequest, Ticket, id_of
 from peernode.protocol.types import NodeId
+from peernode.protocol.versions import PROTOCOL_MAX, PROTOCOL_MIN
 from peernode.runtime.data_dir import DataDir
 from peernode.runtime.time_and_random import RealEnvironment
 
@@ -55,7 +56,9 @@ async def join_through_impostor(directory: Path, any_member: bool, reason: str) 
             await sock.recv(1)
             stream = TlsStream(sock, context, server_side=True)
             await stream.do_handshake()
-            await serve_joiner(stream, JoinChallenge(1, 1, BOB.credential, bytes(16)), grant)
+            await serve_joiner(
+                stream, JoinChallenge(PROTOCOL_MIN, PROTOCOL_MAX, BOB.credential, bytes(16)), grant
+            )
 
     with listener:
         async with trio.open_nursery() as nursery:
