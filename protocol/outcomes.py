@@ -118,8 +118,6 @@ class MemberResult(msgspec.Struct, frozen=True):
 
     Unlike a failure, this does not keep the next batch of members from running the request.
     """
-    is_unchecked: bool = False
-    """Whether the member was allowed to start without confirming the selected tags, as one of version 0.5 is."""
     busy_ms: int = 0
     """For how long a responder that has not taken the request has been busy."""
 

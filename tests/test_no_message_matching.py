@@ -12,7 +12,6 @@ import pytest
 
 from .source_files import ROOT, assert_none, nodes_of, python_files, tree_of, violation
 
-LEGACY_PARSER = "peernode/text/legacy.py"
 EXCEPTIONS = {
     ("peernode/migrations/losses.py", "line"): "old files hold these sentences without a kind",
     ("peernode/migrations/sql_sync.py", "reason"): "old tables hold these sentences without a kind",
@@ -66,7 +65,7 @@ def phrase_constants(tree):
 
 @cache
 def source_files():
-    return [it for it in python_files("peernode", "protocol") if it != ROOT / LEGACY_PARSER]
+    return python_files("peernode", "protocol")
 
 
 def operands(node):

@@ -22,7 +22,7 @@ from ..client.calls.requests import RpcRequest
 from ..client.errors import PeernodeError, abandoned_error, disconnected_error
 from ..client.transport.connection import (
     RECEIVE_BYTES,
-    is_broken,
+    SocketCheck,
     is_from_signal_handler,
     is_readable,
     send_queued,
@@ -40,6 +40,7 @@ class AsyncConnection:
 
     def __init__(self, sock: sockets.socket, path: Path, rpc: RpcClientState, notices: deque[Notice]) -> None:
         self._sock, self._path = sock, path
+        self._check = SocketCheck(sock)
         self.rpc, self._notices = rpc, notices
         self.failure: PeernodeError | None = None
         self._leader: anyio.CancelScope | None = None
@@ -55,7 +56,7 @@ class AsyncConnection:
     @property
     def is_lost(self) -> bool:
         """Whether the connection has ended, so that no more responses can arrive."""
-        return self.failure is not None or is_broken(self._sock, self.rpc)
+        return self.failure is not None or self._check.is_broken(self.rpc.is_idle)
 
     def close_with(self, reason: PeernodeError) -> None:
         """Close the connection and wake all waiting tasks, which raise `reason`."""

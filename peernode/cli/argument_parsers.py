@@ -52,10 +52,6 @@ def file_name(
     return value
 
 
-encoded = os.fsencode
-"""Returns the bytes of a command-line argument as they were typed, in any locale."""
-
-
 def lookalike_keys(key: bytes) -> list[bytes]:
     """Return the keys that look like `key` but have different bytes.
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import posixpath
 from collections.abc import Iterator
+from os import fsencode
 from unicodedata import normalize
 
 from ..bridges.files.path_versions import is_within, parents_of
@@ -11,7 +12,7 @@ from ..bridges.main_loop import survey_reports
 from ..bridges.saved_versions import parse_saved
 from ..bridges.sql_keep.shared.page_store import HEAD_KEY, unpack_head
 from ..client import Client, NewItem, NotFound, PeernodeError
-from .argument_parsers import encoded, lookalike_keys
+from .argument_parsers import lookalike_keys
 from .formats.jsonl import BlobChunk, BlobValue, ParsedLine
 from .output import printable
 
@@ -26,7 +27,7 @@ class Selection:
 
     def __init__(self, node: Client, keyspace: str | None, prefix: str) -> None:
         self.keyspace = None if keyspace is None else normalize("NFC", keyspace).strip()
-        self._prefix = encoded(prefix)
+        self._prefix = fsencode(prefix)
         self._table = prefix.strip().rstrip("/").strip('"').casefold()
         path = relative_path(node, self.keyspace, self._prefix)
         self._paths = {path, *lookalike_keys(path)}

@@ -190,7 +190,7 @@ class MemberResult(NamedTuple):
     `status` is "ok", "failed", "no_responder", "too_old", "not_selected" (it turned out to lack a tag),
     "not_delivered" (it has not run and never will) or "no_answer" (it may still be running). The output is in `data`
     for "ok", and in `stdout` for "failed". It is `truncated` if it exceeds the member's share of the size limit for
-    all results. `unchecked` means that the member is too old to confirm the tags by which it was selected.
+    all results. `unchecked` is never set, because every member confirms the tags by which it was selected.
     """
 
     member: str

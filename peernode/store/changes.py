@@ -22,16 +22,13 @@ from peernode.protocol.core.rows import (
     ShardRows,
     StoreRow,
 )
-from peernode.protocol.keyspaces.definitions import SIBLINGS_KEYSPACE, SYSTEM_KEYSPACE
-from peernode.protocol.replica.gc_horizon import gc_flag_key
+from peernode.protocol.keyspaces.definitions import SYSTEM_KEYSPACE
 from peernode.protocol.replica.store import Origin
 
 from .tables import ROOT
 
 KeyspaceChanges = dict[bytes, Entry | None]
 """The new entry of each changed key of one keyspace. None means that the entry was dropped."""
-
-SIBLINGS_GC_FLAG = gc_flag_key(SIBLINGS_KEYSPACE)
 
 
 class StoreChanges:

@@ -59,7 +59,6 @@ NODE_TICKET_ERROR = "this ticket is for a node; to create one for a remote clien
 A leaf recognizes the refusal by its first words, which are the same in every version.
 """
 NO_SUCH_TICKET = "no such ticket"
-"""The refusal of an unknown ticket. A joiner of version 0.4 or earlier recognizes it by these words."""
 TICKET_UNKNOWN = RequestError(
     "not_allowed",
     f"{NO_SUCH_TICKET} on this member: it was revoked, or has not reached this member",

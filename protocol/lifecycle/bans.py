@@ -74,7 +74,7 @@ class Bans:
         def earlier_ban(node: NodeId) -> str:
             member = self._membership.table.find(node)
             name = member.record.name if member is not None else ""
-            # A ban before 0.4 lists no nodes, which leaves only the name as evidence.
+            # A stored ban may list no nodes, which leaves only the name as evidence.
             return next(
                 (
                     banned

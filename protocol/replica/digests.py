@@ -76,7 +76,7 @@ class StoredDigests(msgspec.Struct, frozen=True, array_like=True, gc=False):
     row_digest: bytes = b""
     group_hashes: bytes = bytes(GROUP_HASHES.size)
     seq_sum: bytes = b""
-    """Empty if the sequence sum is unknown, as in a store that version 0.4 has written."""
+    """Empty if the sequence sum is unknown."""
 
 
 def require_recount(stored: bytes) -> bytes:

@@ -2,13 +2,15 @@
 
 from __future__ import annotations
 
+from os import fsencode
+
 import click
 
 from ...client.answers import CacheStats
 from ...client.limits import REQUEST_BYTES_MAX
 from ...text.json_bytes import as_json
 from ..global_options import Context, Duration, client_command, plain_group
-from .kv_crud import encoded, read_value
+from .kv_crud import read_value
 
 
 @plain_group
@@ -30,9 +32,9 @@ def put(context: Context, key: str, value: str, ttl: int | None) -> None:
     """
     content = read_value(value, REQUEST_BYTES_MAX)
     with context.connect() as node:
-        node.call("cache.put", key=encoded(key), value=content, ttl_ms=ttl)
+        node.call("cache.put", key=fsencode(key), value=content, ttl_ms=ttl)
     if context.output.is_json:
-        context.output.document(as_json("key", encoded(key)))
+        context.output.document(as_json("key", fsencode(key)))
     else:
         context.output.notice("ok")
 
@@ -49,9 +51,9 @@ def get(context: Context, key: str) -> None:
     peernode cache get user/42 --json
     """
     with context.connect() as node:
-        response = node.call("cache.get", key=encoded(key))
+        response = node.call("cache.get", key=fsencode(key))
     if context.output.is_json:
-        fields = {**as_json("key", encoded(key)), **as_json("value", response["value"])}
+        fields = {**as_json("key", fsencode(key)), **as_json("value", response["value"])}
         context.output.document({**fields, "expires_in_ms": response["expires_in_ms"]})
     else:
         context.output.value(response["value"])
@@ -68,7 +70,7 @@ def delete(context: Context, keys: tuple[str, ...]) -> int:
     peernode cache del user/42
     """
     with context.connect() as node:
-        deleted = sum(node.cache_delete(encoded(key)) for key in keys)
+        deleted = sum(node.cache_delete(fsencode(key)) for key in keys)
     if context.output.is_json:
         context.output.document({"deleted": deleted})
     else:
@@ -100,8 +102,8 @@ def invalidate(context: Context, keys: tuple[str, ...], patterns: tuple[str, ...
     if not keys and not patterns:
         raise click.UsageError("specify at least one KEY or --pattern")
     with context.connect() as node:
-        removed = sum(node.cache_invalidate(encoded(key), local=local) for key in keys)
-        removed += sum(node.cache_invalidate(pattern=encoded(glob), local=local) for glob in patterns)
+        removed = sum(node.cache_invalidate(fsencode(key), local=local) for key in keys)
+        removed += sum(node.cache_invalidate(pattern=fsencode(glob), local=local) for glob in patterns)
     if context.output.is_json:
         context.output.document({"removed": removed})
     else:

@@ -6,6 +6,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
 from functools import partial
+from os import fsencode
 from typing import TYPE_CHECKING, Any
 
 import click
@@ -22,7 +23,7 @@ from ..formats.jsonl import BlobKey, CollectionPart
 from ..global_options import Context, client_command
 from ..output import printable
 from ..transfer_summary import TransferSummary
-from .kv_crud import KEYSPACE, encoded, read_value, sibling_json, value_cell
+from .kv_crud import KEYSPACE, read_value, sibling_json, value_cell
 
 if TYPE_CHECKING:
     from ...client.answers import Sibling, Undecided
@@ -50,7 +51,7 @@ def list_conflicts(context: Context, prefix: str, keyspace: str | None) -> None:
     """
     output = context.output
     with context.connect() as node:
-        conflicts = node.conflicts(encoded(prefix), keyspace=keyspace)
+        conflicts = node.conflicts(fsencode(prefix), keyspace=keyspace)
         if output.form == "json":
             output.document({"items": [conflict_json(item) for item in conflicts]})
         elif output.form == "jsonl":
@@ -93,9 +94,9 @@ def resolve(
         )
     content = None if value is None else read_value(value)
     with context.connect() as node:
-        version = node.resolve(encoded(key), content, take=take, keyspace=keyspace, context=seen)
+        version = node.resolve(fsencode(key), content, take=take, keyspace=keyspace, context=seen)
     if context.output.is_json:
-        context.output.document({**as_json("key", encoded(key)), "version": version})
+        context.output.document({**as_json("key", fsencode(key)), "version": version})
     else:
         context.output.confirm(f"ok {version}", version)
 

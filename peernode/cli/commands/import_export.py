@@ -7,6 +7,7 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import closing, contextmanager, nullcontext
 from functools import partial
 from itertools import groupby
+from os import fsencode
 from pathlib import Path
 from shlex import quote
 from typing import Any
@@ -21,7 +22,6 @@ from ...client.calls.requests import RpcRequest
 from ...client.transport.channel import Channel
 from ...responses import StoreInfo
 from .. import argument_parsers
-from ..argument_parsers import encoded
 from ..blob_transfer import BlobLoader, KeyInterceptor, KeyspaceSaver
 from ..catch_up import catch_up, report_gaps, require_all
 from ..collection_paging import write_missing_parts, write_parts
@@ -124,7 +124,7 @@ def import_keys(
     consul kv export | peernode kv import -
     """
     report = TransferSummary("imported", dry_run=dry_run)
-    with translate_os_errors(source), open_source(source, [encoded(glob) for glob in globs], form) as opened:
+    with translate_os_errors(source), open_source(source, [fsencode(glob) for glob in globs], form) as opened:
         report.notes, report.extra_fields = opened.notes, {"format": opened.kind}
         if opened.kind not in ("folder", "jsonl"):
             context.note(f"reading the input as {FORMAT_DESCRIPTIONS[opened.kind]}")
@@ -135,7 +135,7 @@ def import_keys(
             report.printing_skipped(context.output),
             progress(context.output, "importing", opened.length) as step,
         ):
-            items = importable_items(opened, encoded(prefix), report, step)
+            items = importable_items(opened, fsencode(prefix), report, step)
             shards: dict[str | None, int] = {None: 1}
             for target_keyspace, group in groupby(items, lambda each: each[0] or keyspace):
                 if channel is None:
@@ -319,7 +319,7 @@ def export_keys(
         names = (
             [keyspace]
             if keyspace is not None
-            else keyspaces_to_export(node, encoded(prefix), report, all_keyspaces=is_whole)
+            else keyspaces_to_export(node, fsencode(prefix), report, all_keyspaces=is_whole)
         )
         length = partial(expected_key_count, node, prefix, keyspace)
         scans = (
@@ -327,7 +327,7 @@ def export_keys(
                 name,
                 fill_in_values(
                     node,
-                    node.scan(encoded(prefix), keyspace=name, damaged=corrupt_keys, after=token),
+                    node.scan(fsencode(prefix), keyspace=name, damaged=corrupt_keys, after=token),
                     name,
                     report,
                 ),
@@ -345,7 +345,7 @@ def export_keys(
                     file.flush()
                     recheck_shards(node, sharded)
             else:
-                write_files(Path(target), next(scans)[1], encoded(prefix), report, step, force=force)
+                write_files(Path(target), next(scans)[1], fsencode(prefix), report, step, force=force)
                 recheck_shards(node, sharded)
             for key in corrupt_keys:
                 report.skip(Skipped(key, damaged_key_text(may_be_remote=bool(sharded)), is_failure=True))

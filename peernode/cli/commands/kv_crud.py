@@ -9,6 +9,7 @@ from base64 import b64decode, b64encode
 from collections.abc import Iterator
 from contextlib import closing
 from dataclasses import dataclass, field
+from os import fsencode
 from shlex import quote
 from typing import TYPE_CHECKING, Any
 
@@ -21,7 +22,6 @@ from ...client.limits import VALUE_BYTES_MAX
 from ...text.json_bytes import as_json
 from ...text.terminal import truncate
 from .. import argument_parsers
-from ..argument_parsers import encoded as encoded
 from ..completion import KEYS, KEYSPACES
 from ..global_options import Context, Duration, client_command
 from ..output import iso_time, one_line, printable
@@ -124,7 +124,7 @@ def set_key(
     with context.connect() as node:
         response = node.call(
             "kv.put",
-            key=encoded(key),
+            key=fsencode(key),
             value=content,
             ttl_ms=ttl,
             if_version=if_version,
@@ -132,14 +132,14 @@ def set_key(
             acks=acks,
             acks_wait_ms=acks_wait_ms(context.timeout_s, acks),
             durability=durability,
-            request_id=None if request_id is None else encoded(request_id),
+            request_id=None if request_id is None else fsencode(request_id),
             keyspace=keyspace,
             silence_ms=silence,
             context=seen,
             **({"while": "node"} if while_alive else {}),
         )
     if context.output.is_json:
-        context.output.document({**as_json("key", encoded(key)), **response})
+        context.output.document({**as_json("key", fsencode(key)), **response})
     else:
         context.output.confirm(f"ok {response['version']}", response["version"])
 
@@ -188,13 +188,13 @@ def get_key(
     with context.connect() as node:
         try:
             params = {"keyspace": keyspace, "level": level, "after": after, "max_lag_ms": max_lag}
-            response = node.call("kv.get", key=encoded(key), **params)
+            response = node.call("kv.get", key=fsencode(key), **params)
         except NotFound as missing:
-            missing.hint = lookalike_hint(node, encoded(key), keyspace) or missing.hint
+            missing.hint = lookalike_hint(node, fsencode(key), keyspace) or missing.hint
             raise
         except Conflict as conflict:
             if conflict.siblings and context.output.is_json:
-                context.output.document(siblings_json(encoded(key), conflict))
+                context.output.document(siblings_json(fsencode(key), conflict))
                 conflict.details = {}  # already printed on stdout
             raise
         ref, _ = split_value(response["value"])
@@ -208,7 +208,7 @@ def get_key(
         if ref is not None:
             rest["blob_size"] = ref.size
         context.output.document(
-            {**as_json("key", encoded(key)), **as_json("value", response["value"]), **rest, **modified}
+            {**as_json("key", fsencode(key)), **as_json("value", response["value"]), **rest, **modified}
         )
     else:
         context.output.value(response["value"])
@@ -273,7 +273,7 @@ def delete_keys(context: Context, keys: tuple[str, ...], if_version: str | None,
     """
     params = {"if_version": if_version, "keyspace": keyspace, "acks_wait_ms": acks_wait_ms(context.timeout_s)}
     with context.connect() as node:
-        responses = node.call_many([("kv.delete", {"key": encoded(key), **params}) for key in keys])
+        responses = node.call_many([("kv.delete", {"key": fsencode(key), **params}) for key in keys])
     for response in responses:
         if isinstance(response, PeernodeError):
             raise response
@@ -315,7 +315,7 @@ def list_keys(
     output = context.output
     summary = ScanSummary()
     with context.connect() as node:
-        page_stream = scan_pages(node, encoded(prefix), decode_cursor(after), limit, keyspace, summary)
+        page_stream = scan_pages(node, fsencode(prefix), decode_cursor(after), limit, keyspace, summary)
         scanned = (one for page in page_stream for one in page["items"])
         if output.form == "json":
             items = [item_json(item) for item in scanned]
@@ -417,7 +417,7 @@ def read_value(text: str, bytes_max: int = VALUE_BYTES_MAX) -> bytes:
     Stops reading and raises PeernodeError once standard input exceeds `bytes_max`.
     """
     if text != "-":
-        return encoded(text)
+        return fsencode(text)
     content = sys.stdin.buffer.read(bytes_max + 1)
     if len(content) > bytes_max:
         raise PeernodeError(

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from os import fsencode
+
 import click
 
 from ...text.json_bytes import as_json
@@ -9,7 +11,7 @@ from ..completion import KEYS
 from ..global_options import Context, Duration, client_command, plain_group
 from .conflicts import list_conflicts, resolve
 from .import_export import export_keys, import_keys
-from .kv_crud import KEYSPACE, delete_keys, encoded, get_key, list_keys, set_key
+from .kv_crud import KEYSPACE, delete_keys, get_key, list_keys, set_key
 
 
 @plain_group
@@ -39,7 +41,7 @@ def incr(context: Context, key: str, by: int, ttl: int | None, keyspace: str | N
     peernode kv incr logins/anna --ttl 1m
     """
     with context.connect() as node:
-        value = node.incr(encoded(key), by, keyspace=keyspace, ttl=None if ttl is None else ttl / 1000)
+        value = node.incr(fsencode(key), by, keyspace=keyspace, ttl=None if ttl is None else ttl / 1000)
     if context.output.is_json:
         context.output.document({"value": value})
     else:
@@ -61,9 +63,9 @@ def touch(context: Context, key: str, ttl: int, keyspace: str | None) -> None:
     peernode kv touch session/42 --ttl 30m
     """
     with context.connect() as node:
-        response = node.call("kv.touch", key=encoded(key), ttl_ms=ttl, keyspace=keyspace)
+        response = node.call("kv.touch", key=fsencode(key), ttl_ms=ttl, keyspace=keyspace)
     if context.output.is_json:
-        context.output.document({**as_json("key", encoded(key)), **response})
+        context.output.document({**as_json("key", fsencode(key)), **response})
     else:
         context.output.confirm(f"ok {response['version']}", response["version"])
 

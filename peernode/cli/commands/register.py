@@ -11,6 +11,7 @@ import time
 from collections.abc import Callable
 from contextlib import ExitStack, closing, suppress
 from functools import partial
+from os import fsencode
 from typing import Any
 
 import click
@@ -22,7 +23,7 @@ from ...client.transport.login import read_password
 from ...resilience.health_probes import HTTP_PORTS, parse_url
 from ...service_keys import Registration, service_prefix
 from ...system.service_manager import Stage, report_stage
-from ..argument_parsers import SecretFileName, encoded
+from ..argument_parsers import SecretFileName
 from ..global_options import Context, Duration, WrapperCommand, client_command
 from ..log_timestamps import with_timestamps
 from ..service_checks import Checker, CommandProbe, Probe, Verdict, lacks_password, url_probe
@@ -168,8 +169,8 @@ def plain_key(key: str | None, value: str, instance: dict[str, Any]) -> tuple[by
         raise click.UsageError(f"--{next(iter(instance))} requires --service")
     if key is None:
         raise click.UsageError("Missing argument 'KEY', or the option --service")
-    data = encoded(value)
-    return encoded(key), lambda verdict: data if verdict == PASSING else None
+    data = fsencode(value)
+    return fsencode(key), lambda verdict: data if verdict == PASSING else None
 
 
 def instance_key(service: str, instance: dict[str, Any]) -> tuple[bytes, ValueOf]:

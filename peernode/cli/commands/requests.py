@@ -6,6 +6,7 @@ from collections import Counter
 from contextlib import nullcontext
 from itertools import islice
 from math import inf
+from os import fsencode
 from shlex import quote
 
 import click
@@ -24,7 +25,6 @@ from ..global_options import Context, Duration, client_command
 from ..output import EXIT_DEGRADED, Output, one_line, printable_line
 from ..request_data import has_unread_input, invocation, read_data
 from .events import event_environment
-from .kv_crud import encoded
 
 
 def selecting_tags(
@@ -119,7 +119,7 @@ def request(
         raise click.UsageError("give either DATA or --file")
     if file is None and has_unread_input(counts_pipe=data in ("", "-")):
         context.note("standard input is ignored; to send it, use: --file -")
-    content = encoded(data) if file is None else read_data(file)
+    content = fsencode(data) if file is None else read_data(file)
     with context.connect() as node:
         if not (to or tags or everyone):
             report_replies(context.output, topic, node.request(topic, content, want=want), want)
@@ -157,10 +157,6 @@ def report_totals(output: Output, results: MemberResults) -> int:
     if results.unasked:
         output.notice(
             f"not asked, because they are away and last had other tags: {', '.join(results.unasked)}"
-        )
-    if not output.is_json and (unchecked := [result.member for result in results if result.unchecked]):
-        output.notice(
-            f"selected by their last known tags, which they have not confirmed: {', '.join(unchecked)}"
         )
     counts = Counter(result.status for result in results)
     if counts["ok"] < len(results) and not output.is_json:

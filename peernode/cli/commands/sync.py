@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import time
 from collections.abc import Iterator
+from os import fsencode
 from typing import Any
 
 import click
@@ -21,7 +22,7 @@ from ...text.progress import progress_text, size_text
 from ..completion import KEYS
 from ..global_options import Context, client_command, plain_group
 from ..output import format_age, one_line, printable
-from .kv_crud import KEYSPACE, encoded
+from .kv_crud import KEYSPACE
 
 
 @plain_group
@@ -58,7 +59,7 @@ def status(context: Context, of_keys: bool, prefix: str, keyspace: str | None) -
     peernode sync status --json | jq .in_sync
     """
     if of_keys or prefix or keyspace:
-        show_keys(context, encoded(prefix), keyspace)
+        show_keys(context, fsencode(prefix), keyspace)
         return
     with context.connect() as node:
         node.timeout_s += 0 if context.has_timeout else 2 * BRIDGE_ANSWER_S  # the member is asked next

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from base64 import b64encode
 from collections.abc import Iterator
+from os import fsencode
 from typing import TypedDict
 
 import click
@@ -81,7 +82,7 @@ def trace(context: Context, key: str, keyspace: str | None, version: str | None,
     peernode trace color
     peernode trace color --limit 10 --json
     """
-    key_bytes, keyspace = argument_parsers.encoded(key), keyspace or "default"
+    key_bytes, keyspace = fsencode(key), keyspace or "default"
     with context.connect() as node:
         # Raises if the key or keyspace is invalid.
         node.call("kv.scan", keyspace=keyspace, prefix=key_bytes, limit=1)

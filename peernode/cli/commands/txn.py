@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import sys
 from base64 import b64decode
+from os import fsencode
 from typing import Any
 
 import click
@@ -12,7 +13,6 @@ import click
 from ...client.transaction import TransactionBuffer
 from ...text.json_bytes import as_json, jsonable
 from .. import argument_parsers
-from ..argument_parsers import encoded
 from ..global_options import Context, client_command, client_group
 from ..output import format_age, printable
 
@@ -67,18 +67,18 @@ def txn(
     for key, value in map(parse_pair, if_version):
         buffer.expect(key, version=argument_parsers.normalize_id(value.decode(errors="replace")))
     for text in if_absent:
-        buffer.expect(encoded(text), absent=True)
+        buffer.expect(fsencode(text), absent=True)
     for key, value in map(parse_pair, puts):
         buffer.put(key, value)
     for text in deletes:
-        buffer.delete(encoded(text))
+        buffer.delete(fsencode(text))
     if buffer.is_empty:
         raise click.UsageError(
             "nothing to check or to write; specify at least one of --if, --if-version, --if-absent, --set and --del"
         )
     params = buffer.params()
     if request_id is not None:
-        params["request_id"] = encoded(request_id)
+        params["request_id"] = fsencode(request_id)
     commit(context, params)
 
 
@@ -202,7 +202,7 @@ def parse_pair(text: str) -> tuple[bytes, bytes]:
     key, separator, value = text.partition("=")
     if not separator or not key:
         raise click.UsageError(f"{text!r} is not of the form {PAIR}; for keys that contain =, use `txn -`")
-    return encoded(key), encoded(value)
+    return fsencode(key), fsencode(value)
 
 
 for command in (from_stdin, list_doubtful, show):

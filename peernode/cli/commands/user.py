@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from itertools import islice
+from os import fsencode
 from typing import Any
 
 import click
@@ -316,7 +317,7 @@ def parse_scope(
     """Convert the options that name a scope to parameters of `user.grant`."""
     if prefix and not keyspace:
         raise click.UsageError("--prefix needs --keyspace, for example --keyspace default")
-    encoded = argument_parsers.encoded
+    encoded = fsencode
     flags = {"all-keys": all_keyspaces, "status": status, "scripts": scripts}
     scopes: list[dict[str, Any]] = [
         *map(keyspace_scope, keyspace),
@@ -338,7 +339,7 @@ def keyspace_scope(keyspace: str) -> dict[str, Any]:
 
 
 def topics_scope(prefix: str) -> dict[str, Any]:
-    return {"scope": "topics", "prefix": argument_parsers.encoded(prefix)}
+    return {"scope": "topics", "prefix": fsencode(prefix)}
 
 
 def change(context: Context, method: str, **params: object) -> dict[str, Any]:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import sys
 import time
+from os import fsencode
 from typing import Any
 
 import click
@@ -16,7 +17,7 @@ from .. import argument_parsers
 from ..completion import KEYS
 from ..global_options import Context, Duration, WrapperCommand, client_command
 from ..output import printable, to_safe_json
-from .kv_crud import KEYSPACE, encoded
+from .kv_crud import KEYSPACE
 
 DEBOUNCE_MS = 200
 BURST_S_MAX = 10.0
@@ -72,7 +73,7 @@ def watch(
     """
     with (
         context.connect_persistent() as node,
-        node.watch(encoded(prefix), keyspace=keyspace, resume=token, changes_only=changes_only) as changes,
+        node.watch(fsencode(prefix), keyspace=keyspace, resume=token, changes_only=changes_only) as changes,
     ):
         context.output.notice("watching; press Ctrl-C to stop")
         changes.on_availability = lambda shards: context.output.notice(availability_text(shards, keyspace))

@@ -54,7 +54,6 @@ GZIP_MAGIC = b"\x1f\x8b"
 GZIP_LEVEL = 1
 """The gzip level of backups. The default takes several times as long for database pages, and saves little."""
 GZIP_ERRORS = (EOFError, zlib.error, gzip.BadGzipFile)
-READ_ERRORS = (*GZIP_ERRORS, UnicodeError)
 INCOMPLETE_BACKUP = "the backup is incomplete: some data was unavailable or damaged when it was made"
 
 
@@ -203,7 +202,7 @@ def has_valid_checksum(file: BinaryIO) -> bool:
         reader = ChecksumReader(file)
         while reader.readline(LINE_BYTES_MAX):
             pass
-    except (*READ_ERRORS, ForeignFile):
+    except (*GZIP_ERRORS, ForeignFile):
         return False
     return reader.checksum().encode() in reader.last_line
 
@@ -262,10 +261,6 @@ def read_backup(
     except GZIP_ERRORS:
         raise corruption_error(
             name, line_number + 1, "the compressed file is truncated or damaged at this line"
-        ) from None
-    except UnicodeError:
-        raise corruption_error(
-            name, line_number + 1, "the file is truncated or damaged at this line"
         ) from None
     if line_number == 0:
         raise corruption_error(name, 1, "the file is empty")

@@ -82,7 +82,6 @@ class ResultView(TypedDict):
     exit_code: NotRequired[int]
     stderr: NotRequired[str]
     stdout: NotRequired[bytes]
-    unchecked: NotRequired[bool]
 
 
 class EventRequestResponse(TypedDict, total=False):
@@ -141,7 +140,6 @@ class StagedRequest:
         list_candidates: Callable[[], list[Candidate]],
     ) -> None:
         self._list_candidates = list_candidates
-        self._unsure = frozenset(member.node for member in members if params.tags and member.tags is None)
         self._api = api
         self._params = params
         self._sink = sink
@@ -209,7 +207,6 @@ class StagedRequest:
                 self._leaves,
                 params.skip_away,
                 params.tags or {},
-                self._unsure,
             )
         )
 
@@ -226,8 +223,6 @@ def result_view(api: Api, name: str, result: MemberResult) -> ResultView:
         view["data"], view["truncated"] = output, is_truncated
     elif output:
         view["stdout"], view["truncated"] = output, is_truncated
-    if result.is_unchecked:
-        view["unchecked"] = True
     if result.busy_ms:
         since = minute_text(api, result.busy_ms)
         view["error"] = f"the responder has been busy for {result.busy_ms // 1000} s, since {since}"

@@ -44,7 +44,7 @@ class RowAuthors:
         self._indexed = 0
 
     def of(self, name: bytes, origins: Collection[Origin]) -> list[Origin]:
-        """Return those of `origins`, which may only grow, that match a name. None match a name from before 0.4."""
+        """Return those of `origins`, which may only grow, that match a name. None match a name without an author."""
         if len(origins) != self._indexed:
             self._by_tag, self._indexed = {}, len(origins)
             for origin in origins:

@@ -12,9 +12,9 @@ The entry under the user's key is a placeholder that lets scans, watches and dig
 meaning. It may briefly be a tombstone while a sibling is live, because a write survives a delete that had not seen it
 (see row_repair.py).
 
-A run reuses a row whose version is superseded, and inherits its context. Since protocol version 7, a row's name
+A run reuses a row whose version is superseded, and inherits its context. A row's name
 identifies its origin and its counter is the write's sequence number, so that the version vector tells whether a
-node has had the write (see purge.py). In earlier versions, a name is any 11 bytes, and counters start at 1.
+node has had the write (see purge.py). A stored name may also be any 11 bytes, with counters that start at 1.
 """
 
 from __future__ import annotations

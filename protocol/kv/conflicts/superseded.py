@@ -98,7 +98,7 @@ class SupersededVersions(Component):
     def _is_covered(self, name: bytes, counter: int, *, if_unknown: bool) -> bool:
         """Return whether the version vector covers the version with this row name and counter.
 
-        `if_unknown` is the result for a name without a known author, such as one from before version 0.4.
+        `if_unknown` is the result for a name without a known author.
         """
         vector = self._replica.versions.vector
         authors = self._authors.of(name, vector)

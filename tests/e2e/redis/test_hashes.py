@@ -7,7 +7,6 @@ from random import Random
 
 import pytest
 
-from peernode.frontends.redis.collections.packed_writer import TOMBSTONES_MAX
 from peernode.protocol.collections.layout import CollectionKind
 from peernode.protocol.collections.packed import PackedField, decode, encode
 

@@ -1,7 +1,6 @@
 """No request starts late, twice or on a member that was not selected, and every verdict is true (requests.py)."""
 
 import pytest
-from peernode.protocol.features.events.old_requesters import OldRequesters
 
 from peernode.client.permits import Question, ResponderState
 from peernode.protocol.features.events import permits

@@ -19,7 +19,7 @@ from ....errors import DECODE_ERRORS, RequestError
 from ....limits import ORIGINS_MAX
 from ....replica.messages import as_vector
 from ....store_wiring import StoreComponents
-from ....types import CommitNumber, FullKey, Instant, NodeId
+from ....types import CommitNumber, FullKey, NodeId
 from .. import link as links
 from ..link import CloseLeafLink, LeafCloseReason, LeafRange, UplinkStatus
 from ..messages import (
@@ -58,7 +58,7 @@ WAITING_COUNTED_MAX = 10_000
 class Uplink(Component):
     """Keeps a leaf's granted keys equal to those of whichever member it is connected to."""
 
-    def __init__(self, root: StoreComponents, now: Instant) -> None:
+    def __init__(self, root: StoreComponents) -> None:
         self._root, self._replica = root, root.replica
         self.mirror = Mirror(root)
         self._outbox, self._state = self.mirror.outbox, self.mirror.state
