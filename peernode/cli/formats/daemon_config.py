@@ -74,7 +74,9 @@ def read_settings(path: Path, context: click.Context) -> dict[str, Any]:
             return tomllib.loads(decode_utf8(b"\n".join(content.splitlines())))
         reason = f"the file has more than {CONFIG_BYTES_MAX >> 10} KiB, the limit for a configuration file"
     except OSError as error:
-        reason = str(error.strerror)
+        raise ConfigFileError(
+            path, str(error.strerror), context
+        ) from None  # a service retries after an OSError
     except NotUtf8Error as error:
         reason = str(error)
     except (ValueError, RecursionError) as error:

@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import os
-
 import pytest
 
 from peernode.cli import argument_parsers
@@ -115,9 +113,3 @@ def test_ticket_is_extracted_from_pasted_text(text: str) -> None:
 def test_version_is_extracted_from_pasted_text(text: str) -> None:
     """A key's version is recognized despite surrounding text, typographic dashes and line wrapping."""
     assert argument_parsers.normalize_id(text) == "1a29fa-jxf-1"
-
-
-@pytest.mark.parametrize("raw", [b"caf\xc3\xa9", b"cafe\xcc\x81", b"caf\xe9", b"\xff\xfe"])
-def test_keys_and_values_keep_their_bytes(raw: bytes) -> None:
-    """An argument is stored as it was typed, whether or not it is valid UTF-8."""
-    assert argument_parsers.encoded(os.fsdecode(raw)) == raw

@@ -51,7 +51,7 @@ def pull_hides_reused_seqs(patch):
     patch.setattr(SeqReuseRepair, "heads_for", lambda *it: it[-1])
 
 
-@caught_by(tombstones.refreshed_after_unseen_delete, "outcome")
+@caught_by(tombstones.refreshed_after_unseen_delete, "C1")
 def ignores_gc_horizon(patch):
     """An entry from before the GC horizon is merged like any other."""
     patch.setattr(Replica, "is_pre_horizon", noop)
