@@ -160,6 +160,19 @@ async def test_stopping_daemon_answers_the_commits_that_it_has_begun(form, three
 
 
 @case
+async def test_no_call_outlasts_a_daemon_that_stays_away(form, lone):
+    """Every method fails in time. A tunnel accepts connections even then, which must not count as progress."""
+    async with lone.connect(form) as node:
+        await node.put("before", "the outage")
+        node.client.timeout_s = 0.2
+        lone.first.kill()
+        calls = {name: call for name, call in BULK_CALLS.items() if name != "transact"}
+        outcomes = await gather([partial(call, node) for call in calls.values()])
+    lone.restore()
+    assert errors_in(outcomes) == outcomes
+
+
+@case
 async def test_planned_stop_leaves_no_commit_in_doubt(form, lone):
     """While tasks commit without a pause, the daemon stops. Each of them knows whether its last commit counts."""
     name = unique("busy")
