@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 
 import pytest
+from msgspec import structs
 
 from peernode.protocol.antientropy.divergence import DivergenceDetector
 from peernode.protocol.clock import ClusterTime
@@ -23,7 +24,7 @@ from peernode.protocol.replica.replica import Replica
 from peernode.protocol.replica.seq_ranges import Coverage
 from peernode.protocol.replica.version_vector import VersionVector
 
-from ..mutation import Seeded, after_init, caught_by, mutants_of, noop, scripts_of, wrap
+from ..mutation import Seeded, after_init, caught_by, despite, mutants_of, noop, scripts_of, wrap
 from .checks import require
 from .fast_clocks import FastClocks
 from .hosts import Plan, wrong_clock_plan
@@ -156,7 +157,12 @@ def restart_reuses_seqs(patch):
     after_init(patch, Node, lambda node: setattr(node.components.replica.versions, "next_seq", 1))
 
 
-@caught_by(outage_of_the_dialed_node, "I9")
+def offers_no_relays(patch):
+    """No member relays, so two members that fail to dial each other stay apart."""
+    wrap(patch, Plan, "config_of", lambda config_of, *args: structs.replace(config_of(*args), relays=False))
+
+
+@caught_by(despite(offers_no_relays, outage_of_the_dialed_node), "I9")
 def never_redials_dead_member(patch):
     """A member that was declared dead is never dialed again."""
     patch.setattr(Dialer, "schedule_dead_redial", lambda self, node, *_: self.by_node.pop(node, None))

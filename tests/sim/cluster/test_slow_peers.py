@@ -7,10 +7,11 @@ from math import inf
 
 import pytest
 
+from peernode.protocol.antientropy.pull_requests import PullRequests
 from peernode.protocol.antientropy.pull_session import ResumePoints
 from peernode.protocol.antientropy.running_pulls import RunningPulls
 
-from ..mutation import caught_by, mutants_of, scripts_of, wrap
+from ..mutation import caught_by, despite, mutants_of, scripts_of, wrap
 from .checks import require
 from .hosts import Host
 from .scripted import ScriptedCluster
@@ -157,7 +158,12 @@ def one_session_runs_to_its_end(patch):
     patch.setattr(RunningPulls, "next_start_s", lambda self, **_: inf if self else 0.0)
 
 
-@caught_by(two_slow_uploads_and_a_restart, "traffic")
+def lists_nothing_as_held(patch):
+    """A pull does not list the entries beyond its heads, which would spare them without a resume point too."""
+    patch.setattr(PullRequests, "_held_beyond_heads", lambda _: ())
+
+
+@caught_by(despite(lists_nothing_as_held, two_slow_uploads_and_a_restart), "traffic")
 def peers_share_a_resume_point(patch):
     """Only the latest resume point is kept."""
     wrap(patch, ResumePoints, "save", lambda original, self, *rest: self.clear() or original(self, *rest))

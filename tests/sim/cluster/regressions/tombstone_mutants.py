@@ -227,7 +227,7 @@ def orphans_are_never_rewritten(patch):
     patch.setattr(OrphanRewriter, "_may_rewrite", noop)
 
 
-@caught_by(tombstones.orphan_rewritten_by_one_holder, "outcome")
+@caught_by(tombstones.orphan_rewritten_by_one_holder, "H1")
 def orphan_rewrite_keeps_timestamp(patch):
     """The rewrite of an orphaned entry ties with the original."""
 
