@@ -12,7 +12,7 @@ from peernode.features.blobs.context import BlobContext
 from peernode.features.blobs.fetcher import Fetcher
 from peernode.protocol.features.blobs import delta
 from peernode.protocol.features.blobs.catalog import KeyspaceBlobs
-from peernode.protocol.features.blobs.messages import GetDelta, IsFetching
+from peernode.protocol.features.blobs.messages import GetDelta
 from peernode.protocol.limits import BLOB_LIST_WAIT_S
 from peernode.protocol.network_profile import Network
 
@@ -161,27 +161,6 @@ async def cut_off_hub(cluster):
         assert await cost(cluster, site, [hub, *others], OLD) < 1.01 * SIZE
 
 
-async def old_hub(cluster):
-    """A hub of an older version gets no new request. The others wait for it, but not for ever."""
-    site, hub, other = await start(cluster, "abs")
-    old_id, ask = hub.runtime.keys.node_id, BlobContext.ask
-
-    def supports(context, peer, _):
-        return old_id not in (peer, context.owner.keys.node_id)
-
-    async def checked_ask(context, peer, request):
-        assert supports(context, peer, 0) or not isinstance(request, GetDelta | IsFetching)
-        return await ask(context, peer, request)
-
-    with (
-        mock.patch.multiple(BlobContext, supports=supports, ask=checked_ask),
-        mock.patch("peernode.features.blobs.fetcher.BLOB_HUB_WAIT_S", 10),
-    ):
-        assert await cost(cluster, site, [hub, other], OLD) < 1.01 * SIZE
-        with mock.patch.object(hub.runtime.blobs.files, "available_bytes", lambda: 0):
-            await cost(cluster, site, [other], NEW)
-
-
 async def acknowledged_upload(cluster):
     """A site that needs one copy for its write uploads no spare ones."""
     site, *office = await start(cluster, "abcs")
@@ -201,7 +180,6 @@ SCENARIOS = (
     full_hub,
     failing_hub,
     cut_off_hub,
-    old_hub,
     acknowledged_upload,
 )
 

@@ -28,7 +28,10 @@ def history(seed: int, **workload: int) -> Scenario:
 WITH_WITNESS = history(4, witness=True, operations=SHORT_RUN)
 
 
-@caught_by(WITH_WITNESS, ".*covers an entry")
+@caught_by(
+    Seeded(lambda seed: history(seed, witness=True, operations=SHORT_RUN)(), range(10), first=(2,)),
+    ".*covers an entry",
+)
 def witness_advertises_dropped_entries(patch):
     """A peer that syncs from a witness covers the entries that the witness has dropped."""
     patch.setattr(SyncSender, "_cut_of", lambda self, walk, limits: as_heads(walk.cut))

@@ -88,7 +88,7 @@ def voter_learns_an_outcome_late(*, stores_it_first):
     delete_and_purge(swarm, b"k", one, two)
     swarm.boot(late)
     serves_at_s = swarm.now + 1.5  # the first manifest arrives before the peers have fetched the copy
-    late.node.components.sync_sender._may_serve = lambda _: swarm.now > serves_at_s
+    late.node.components.sync_sender._withholds = lambda _: swarm.now <= serves_at_s
     swarm.settle()
 
 
@@ -203,7 +203,7 @@ def floor_rises_during_a_sync():
         write(swarm, voter, b"later %d" % number, None)
     swarm.advance(5.2)
     sender, resumes_s = voter.node.components.sync_sender, swarm.now + 2.8
-    sender._may_serve = lambda link: link not in sender._sessions or swarm.now > resumes_s
+    sender._withholds = lambda link: link in sender._sessions and swarm.now <= resumes_s
     swarm.block((other.name, stale.name), (stale.name, other.name))
     swarm.boot(stale)
     overlook_absent_peers(stale)
@@ -349,7 +349,7 @@ def witness_has_missed_a_delete():
     swarm.boot(witness)
     swarm.advance(3.0)
     for host in (one, two):
-        host.node.components.sync_sender._may_serve = lambda _: False
+        host.node.components.sync_sender._withholds = lambda _: True
     swarm.clear_faults()
     swarm.advance(3.0)
     for host in stale:  # they ask for the witness's state only once it is active

@@ -7,13 +7,13 @@ import pytest
 
 from peernode.protocol.antientropy import reconcile
 from peernode.protocol.antientropy.reconcile import Reconciler
-from peernode.protocol.antientropy.write_readiness import Readiness
 from peernode.protocol.commit import replica_adapter
 from peernode.protocol.core.completeness import Completeness
 from peernode.protocol.core.rows import Entry
 from peernode.protocol.gc.voted_tombstones import VotedTombstones
 from peernode.protocol.inputs import Delete, Put, SetVoters, WaitForHeads
 from peernode.protocol.keyspaces.definitions import DEFAULT_KEYSPACE, define
+from peernode.protocol.kv.reads import KeyReader
 from peernode.protocol.outcomes import Done
 from peernode.protocol.replica.stand_ins import StandIns
 from peernode.protocol.tokens.session import join_heads
@@ -328,7 +328,11 @@ def lone_node_announces_nothing(patch):
 @caught_by(partial(tokens_are_satisfied, fault=restart), "token")
 def token_names_the_highest_row(patch):
     """A token names a number of the writer that no survivor will cover."""
-    patch.setattr(Readiness, "may_issue_stand_in_tokens", False)
+
+    def highest_row(reader, origin):
+        return origin, reader._replica.versions.max_seqs[origin]
+
+    patch.setattr(KeyReader, "_head_beyond_gap", highest_row)
 
 
 @caught_by(partial(tokens_are_satisfied, fault=fill_disk_for_a_while), "token")
