@@ -93,7 +93,7 @@ def stall_counts_as_failure(patch):
     patch.setattr(quorum, "is_quorum", lambda live, accusers, own: original(live, live, own))
 
 
-@caught_by(drill(stalls.paused_behind_nat, 3), "V2")
+@caught_by(drill(stalls.paused_behind_nat, 3), "V4")
 def tcp_acks_are_ignored(patch):
     """TCP acknowledgements do not count as evidence that a member's host is reachable."""
     patch.setattr(Dialer, "is_acknowledged", lambda self, node, now_s: False)
@@ -175,7 +175,7 @@ def no_refute_window(patch):
     patch.setattr(MeshDetector, "_has_quorum_lasted", lambda self, member, has_quorum, *_: has_quorum)
 
 
-@caught_by(drill(membership.refuted, 3), "V2")
+@caught_by(drill(membership.refuted, 3), "I9")
 def refutation_is_ignored(patch):
     """Once a quorum has reported a member, it is declared dead even if it refutes the reports in time."""
     original = MeshDetector._evaluate_member

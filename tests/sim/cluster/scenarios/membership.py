@@ -35,6 +35,13 @@ NEVER_MET_S = 4.0
 It covers the silence timeout, the grace period for such members, a dial, a heartbeat and the refutation window.
 """
 HEALED_S = 3.0
+BACKED_OFF_S = 5.0
+"""The time allowed for healing if a link has survived a cut, but TCP's next retransmission is still seconds away.
+
+The link is replaced once its peer has answered two probes.
+"""
+BEHIND_NAT_S = 10.0 + CUT_OFF_S
+"""The time allowed for declaring a node behind NAT dead, which cannot be probed and gets 10 s to connect again."""
 START_S = 5.0
 STABLE_LINK_S = 3.0
 """How long a link must have lasted to be sure of an immediate redial when it breaks."""
@@ -399,7 +406,7 @@ def all_isolated(swarm: Swarm) -> None:
     require(isolated_nodes(swarm) == names, "V4: not all nodes are isolated")
     swarm.advance(swarm.rng.uniform(0, LONG_S))
     swarm.unblock(*swarm.blocked)
-    until_alive(swarm)
+    until_alive(swarm, BACKED_OFF_S)
     require_none_declared_dead(swarm)
 
 
@@ -446,21 +453,23 @@ def refuses_where_never_reached(swarm: Swarm) -> None:
         swarm.advance(LONG_S)
         require_suspect(swarm, rest, [victim])
     else:
-        until_dead(swarm, rest, [victim], CUT_OFF_S)
+        until_dead(swarm, rest, [victim], BEHIND_NAT_S)
 
 
 def refuted(swarm: Swarm) -> None:
     """A node that a majority reports as unreachable returns within the refutation window, and is
     not declared dead.
     """
-    *rest, victim = start_cluster_with_nat(swarm)
-    drop_links(swarm, victim)
+    *rest, victim = start_cluster(swarm)
+    swarm.advance(STABLE_LINK_S)
     swarm.pause(swarm.hosts[victim])
+    partition(swarm, [victim], rest)
     swarm.until(
         lambda: any(count_reports(swarm, j, victim) > len(rest) / 2 for j in rest),
         CUT_OFF_S,
         "V1: not reported",
     )
+    swarm.unblock(*swarm.blocked)
     swarm.resume(swarm.hosts[victim])
     until_alive(swarm, KILLED_S)
     swarm.advance(KILLED_S)
