@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from peernode import Cluster
+from peernode import Cluster, connect_sync
 from peernode.client import NoDaemon, find_socket
 from peernode.sandbox import ClusterError, LocalCluster
 from peernode.system import daemon_registry, socket_group
@@ -120,6 +120,13 @@ def test_leaves_belong_to_the_cluster_of_their_member(sandbox: LocalCluster) -> 
     """A leaf has certificates of its own, but does not count as a second cluster."""
     sandbox.up(1, leaves=1)
     assert find_socket() == Path(sandbox.node("leaf1")["socket"])
+
+
+def test_certificate_of_a_remote_client_is_no_node(own: Daemons) -> None:
+    """A client that has redeemed a ticket in this home does not count as a stopped node of another cluster."""
+    own("web").start()
+    connect_sync(ticket=own.command("invite", "--client").stdout.split()[-1]).close()
+    find_socket()
 
 
 def test_stopped_node_is_not_replaced(own: Daemons, system: Daemons, tmp_path: Path) -> None:
