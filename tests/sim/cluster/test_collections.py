@@ -49,11 +49,12 @@ def test_collections_match_client_history(seed: int) -> None:
     CollectionSwarm(seed, may_renew=False).run()
 
 
-@pytest.mark.seeds(40, sample=2, pinned=(714,))
+@pytest.mark.seeds(40, sample=2, pinned=(21, 714))
 def test_field_ttl_refreshes_match_client_history(seed: int) -> None:
     """Collections match the clients' history when the random commands include HEXPIRE and HPERSIST.
 
-    In 714, a member was resurrected with its TTL after a purged delete, which the checks have to allow for.
+    In 714, a member was resurrected with its TTL after a purged delete, which the checks have to allow for. In
+    21, a member of a deleted collection arrived again after its lifted copy had been swept.
     """
     CollectionSwarm(seed).run()
 
