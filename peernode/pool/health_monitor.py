@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from contextlib import suppress
-from pathlib import Path
 from typing import Protocol
 
 from ..client.calls import requests
@@ -49,8 +48,8 @@ class NodeMonitor:
         """Whether, at the last probe, the node lacked writes that the client had already observed."""
         self.is_unreachable = False
         """Whether the last probe found no daemon at all, as opposed to a slow one that may still respond."""
-        self.silent_path: Path | None = None
-        """The socket of the daemon, if the last probe has timed out there."""
+        self.has_failed = False
+        """Whether the last probe got no answer at all. Unlike `health`, this ignores a probe that is only slow."""
         self._pending_probe: tuple[ProcessId, float] | None = None
         self._background = BackgroundThread(self._probe_loop)
 
@@ -77,14 +76,13 @@ class NodeMonitor:
                 channel = channel or self._connect(TIMEOUT_S)
                 channel.call(requests.info())
                 self._last_health = health_of(boot_time_s() - started_s, HEALTHY_S, DEGRADED_S)
-                self._pending_probe = self.silent_path = None
-                self.is_unreachable = False
+                self._pending_probe = None
+                self.has_failed = self.is_unreachable = False
                 self.is_behind = self._is_behind_session(channel)
             except PeernodeError as failure:
-                self._last_health = "down"
+                self._last_health, self.has_failed = "down", True
                 self._pending_probe = None
                 self.is_unreachable = isinstance(failure, NoDaemon)
-                self.silent_path = channel.path if channel and isinstance(failure, TimedOut) else None
             if not sleep(PROBE_INTERVAL_S):
                 break
         if channel is not None:

@@ -108,15 +108,18 @@ async def test_cluster_reads_through_a_restart(form, three):
 
 
 @pytest.mark.parametrize("form", POOLED, ids=lambda form: form.name)
-@pytest.mark.long(except_for=["blocking-cluster", "trio-cluster-ticket"])
+@pytest.mark.parametrize("is_removed", [False, True], ids=["kept", "removed"])
+@pytest.mark.long(except_for=["kept-blocking-cluster", "removed-trio-cluster-ticket"])
 @case
-async def test_subscription_leaves_a_paused_node(form, three):
-    """A watch of a `Cluster` continues on another node while its own is paused."""
+async def test_subscription_leaves_a_paused_node(form, three, is_removed):
+    """A watch of a `Cluster` continues on another node while its own is paused, which discovery may remove."""
     a, _, c = three.all
     key = unique("paused")
     async with three.connect(form, c) as node, node.watching(key) as next_change:
         node.pool.add(form.node_name(a))
         with paused(c.pid), a.connect() as writer:
+            if is_removed:
+                node.pool.remove(form.node_name(c))
             writer.put(key, "new")
             assert (await next_change()).value == b"new"
     three.restore()
