@@ -345,7 +345,7 @@ def test_the_manual_preserves_every_runtime_directory():
 def test_no_recipe_creates_an_account_that_a_dynamic_user_holds():
     """`useradd` and `groupadd` refuse the name of a running unit with `DynamicUser=yes`."""
     files = (ROOT / "docs/operations/deployment.md", *(ROOT / "docs/recipes").glob("*/*"))
-    text = "\n".join(file.read_text() for file in files if file.is_file())
+    text = "\n".join(file.read_text() for file in files if file.is_file() and file.suffix != ".pyc")
     dynamic = set(re.findall(r"# /etc/systemd/system/([\w-]+)\.service\n[^`]*?\nDynamicUser=yes", text))
     created = set(re.findall(r"\b(?:user|group)add (?:-\S+ )*([\w-]+)", text))
     assert "peernode" in dynamic and created

@@ -183,7 +183,7 @@ def test_away_alert_fires_once_for_each_absent_member(
     subprocess.run(["promtool", "test", "rules", tmp_path / "test.yml"], check=True)
 
 
-AWAY, PROBLEM = (f'peernode_leaf_{it}_seconds{{user="shop"}}' for it in ("away", "problem"))
+AWAY, PROBLEM = (f'peernode_leaf_{it}_seconds{{user="shop"}}' for it in ("away", "other_problem"))
 UP = 'up{job="peernode"}'
 
 
