@@ -294,7 +294,7 @@ EnvelopeSigner.sign = lambda self, payload, seq, hlc, version=None: seal(self, p
         (CloseReason.MALFORMED, "HELLO on an established link", lambda m: frame(FrameKind.HELLO, b"")),
         (CloseReason.MALFORMED, "envelope", lambda m: frame(FrameKind.ENVELOPE, b"\xc1 no msgpack")),
         (CloseReason.MALFORMED, "envelope", lambda m: frame(FrameKind.ENVELOPE, b"\x91" * 100_000)),
-        (CloseReason.MALFORMED, "envelope", lambda m: frame(FrameKind.ENVELOPE, b"")),
+        (CloseReason.MALFORMED, "envelope", lambda m: frame(FrameKind.ENVELOPE, b"\x92")),
         (
             CloseReason.MALFORMED,
             "Heartbeat",
