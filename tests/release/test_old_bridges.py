@@ -12,7 +12,7 @@ import json
 import shutil
 import sqlite3
 import subprocess
-from contextlib import closing
+from contextlib import closing, suppress
 from ctypes.util import find_library
 from pathlib import Path
 
@@ -251,6 +251,13 @@ def start_keep(a: Machine, b: Machine) -> tuple[Path, Path, dict[str, str]]:
     return one, two, expected
 
 
+def is_writable(path) -> bool:
+    with suppress(sqlite3.OperationalError):
+        execute(path, "DELETE FROM item WHERE 0")
+        return True
+    return False
+
+
 def await_writer(machine: Machine) -> None:
     """Wait until the bridge has started the application, which it does only on the writer."""
     flag_file = machine.directory / "writing"
@@ -301,12 +308,15 @@ def test_sql_keep_fails_over_between_a_released_bridge_and_todays(machines, is_c
     if not is_crossed:
         b.stop_bridge()
         upgrade(b)
+        # If b had become a voter, the writer has stopped with it, and takes the lock again.
+        wait_until(lambda: is_writable(one), DEADLINE_S, "a to be the writer")
         b.start_bridge()
     change(one, expected, edited="by the released writer", deleted=None)
     await_contents(items_in, [two], expected)
 
     for old_writer, new_writer, path in ((a, b, two), (b, a, one)):
         old_writer.stop_bridge()
+        (old_writer.directory / "writing").unlink(missing_ok=True)
         await_writer(new_writer)
         old_writer.start_bridge()
         change(path, expected, edited=f"by {new_writer.daemon.name} after a failover")
