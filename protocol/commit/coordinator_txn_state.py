@@ -102,7 +102,8 @@ class Attempt:
 
         Such a task is usually a write forwarded by another node, which is waiting for the committed values.
         """
-        return any(isinstance(active.task.ref, Continuation) for active in self.batch)
+        refs = (active.task.ref for active in self.batch)
+        return any(isinstance(ref, Continuation) and not ref.is_for_client for ref in refs)
 
     @property
     def lacks_quorum(self) -> bool:

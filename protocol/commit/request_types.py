@@ -159,6 +159,8 @@ class Continuation(msgspec.Struct, frozen=True):
     """The `ref` of a task submitted by a component instead of a client. `callback` gets the result."""
 
     callback: Callable[[Turn, Outcome], None]
+    is_for_client: bool = False
+    """Whether the callback only passes the result on to a client of this node."""
 
 
 def reply(turn: Turn, ref: object, outcome: Outcome) -> None:
