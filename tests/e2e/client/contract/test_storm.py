@@ -7,10 +7,19 @@ from peernode.async_client.socket_connection import AsyncConnection
 from peernode.client.transaction import TransactionBuffer
 from peernode.pool.route import NodeRouter
 
-from .forms import Form
+from .forms import FORMS, Form
 from .storm import Storm, Violation
 
+ALWAYS = ("blocking", "asyncio", "blocking-cluster-ticket", "trio-cluster-ticket")
 
+
+@pytest.mark.parametrize(
+    "form",
+    [
+        pytest.param(form, id=form.name, marks=() if form.name in ALWAYS else pytest.mark.long)
+        for form in FORMS
+    ],
+)
 @pytest.mark.seeds(20, sample=1)
 def test_storm(form, three, seed):
     """Through bursts, cancellations, stalls and kills, every caller gets an answer, and every answer is true."""
