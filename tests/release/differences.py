@@ -3,6 +3,8 @@
 Each one is either outside the compatibility promise or the fix of an incorrect result.
 """
 
+from . import VERSION_1_0
+
 LOSSES = {
     "answers > commands > keyspace create: primary > primary: was string, is null": (
         "the answer does not wait for the first lease; 1.0 also answers null if the lease is not stored yet"
@@ -20,5 +22,14 @@ LOSSES = {
 }
 """Accepted incompatibilities and their reasons. A key is a line from `compatibility.py`, without "(since COMMIT)"."""
 
-TESTS: dict[str, dict[str, str]] = {}
+TESTS = {
+    VERSION_1_0: {
+        "tests/e2e/client/test_near_cache.py::test_cache_is_bypassed_if_the_daemon_lacks_tracking": (
+            "it imitates a daemon of 0.x, which clients no longer serve"
+        ),
+        "tests/e2e/client/test_remote_clients.py::test_remote_client_tracks_membership_changes": (
+            "its program calls the undocumented alias `connect_asyncio`; today's test has the same promise"
+        ),
+    },
+}
 """For each release, the tests that are not replayed against the current code, with the reasons."""
