@@ -1,5 +1,5 @@
-"""Graceful leave: answers the transactions that have begun, waits until all linked peers have this node's writes,
-and then announces the leave.
+"""Graceful leave: answers the transactions that have begun, waits until the disk and all linked peers have this
+node's writes, and then announces the leave.
 
 membership/leave_acks.py then waits for the announcement to be acknowledged.
 """
@@ -54,7 +54,8 @@ class Drain(Component):
         self._membership = membership
         self._written_at_start = (replica.origin, replica.versions.own_head)
         self._participant, self._transactions = participant, transactions
-        self._awaits_commits = True
+        self._answered_seq: int | None = None
+        """This node's last sequence number, durable or not, when it had answered its last transaction."""
         self._leave: Leave | None = None
         self._until_s = inf
 
@@ -78,16 +79,21 @@ class Drain(Component):
 
     def leave_if_drained(self, turn: Turn) -> None:
         """Announce a pending leave once all linked peers have this node's writes, or the drain has timed out."""
-        if self._leave is None or self._membership.is_leaving:
+        if self._leave is None:
             return
-        if self._awaits_commits:
+        turn.flush_now()  # the values of an acknowledged commit may still be waiting to share a later sync
+        if self._membership.is_leaving:
+            return
+        staged_seq = self._replica.versions.staged_head(self._replica.origin)
+        if self._answered_seq is None:
             if not self._transactions.is_drained and turn.now.mono_s < self._until_s:
                 return
-            self._awaits_commits = False
+            self._answered_seq = staged_seq
             self._until_s = turn.now.mono_s + self._leave.drain_timeout_s
         written = self._replica.origin, self._replica.versions.own_head
         lacking = self._sync.peer_heads.peers_lacking(*written)
-        if (lacking or not self._participant.is_drained) and turn.now.mono_s < self._until_s:
+        is_stored = self._replica.versions.own_head >= min(self._answered_seq, staged_seq)
+        if (lacking or not is_stored or not self._participant.is_drained) and turn.now.mono_s < self._until_s:
             for node in lacking:
                 self._membership.heartbeats.ask_if_spared(node, turn.now.mono_s)
             return

@@ -4,14 +4,15 @@ from __future__ import annotations
 
 import pytest
 
+from peernode.protocol.commit.request_types import TxnCommitted
 from peernode.protocol.core.effects import EmitLog, Shutdown
 from peernode.protocol.errors import CloseReason
-from peernode.protocol.inputs import Put
+from peernode.protocol.inputs import Assign, CreateKeyspace, Put, Tick, Transact
 from peernode.protocol.lifecycle.drain import Leave
 from peernode.protocol.membership.record import LeaveAck, MemberRecord
 from peernode.protocol.replica.messages import DurableAck
 
-from ..fixtures.node import Peer, Rig, dialled, effects_of, payloads, sent_messages
+from ..fixtures.node import Peer, Rig, dialled, effects_of, outcomes, payloads, sent_messages
 
 B, C = Peer("b"), Peer("c")
 
@@ -120,3 +121,18 @@ def test_leave_does_not_wait_for_departed_members() -> None:
 
         effects = rig.receive(B, C.signed_record(1, left=True)) if fate == "goodbye" else rig.dial_fails(C)
         assert effects_of(effects + rig.wait(0.3), Shutdown) != [], fate
+
+
+def test_stop_stores_the_values_of_an_acknowledged_commit() -> None:
+    """A commit is acknowledged once its votes are durable. Its values must be on disk too before the node stops."""
+    rig = Rig().start()
+    rig.handle(CreateKeyspace(None, "bank", "coordinated"))
+    rig.wait(1)
+    effects = rig.handle(Transact(None, (), (Assign("bank", b"k", b"v"),))) + rig.commit()
+    assert [type(outcome) for outcome in outcomes(effects)] == [TxnCommitted]
+
+    assert effects_of(rig.handle(Leave(5, 5)), Shutdown) == []
+    assert effects_of(rig.commit() + rig.handle(Tick()), Shutdown) != []
+
+    restarted = Rig(disk=rig.disk, run=2)
+    assert restarted.node.components.key_reader.get("bank", b"k", 0).value == b"v"
