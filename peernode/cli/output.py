@@ -69,6 +69,13 @@ class Output:
         for value in values:
             print(to_safe_json(value), flush=True)
 
+    def json_list(self, values: Sequence[object]) -> None:
+        """Print a list as one JSON document, or with `-o jsonl` as one line for each value."""
+        if self.form == "jsonl":
+            self.lines(values)
+        else:
+            self.document(values)
+
     def table(self, header: Sequence[str], rows: Sequence[Sequence[object]]) -> None:
         """Print a human-readable table with aligned columns."""
         texts = [[one_line(str(cell)) for cell in row] for row in rows]
@@ -98,9 +105,14 @@ class Output:
         if not self.quiet:
             print(one_line(text), file=sys.stderr)
 
-    def confirm(self, text: str, result_id: str) -> None:
-        """Print a success message on stderr. With `-o raw`, print `result_id` on stdout instead, for scripts."""
-        if self.form == "raw":
+    def result(self, document: object, text: str, result_id: str | None = None) -> None:
+        """Print the result of a change: `document` in JSON, and otherwise `text` as a notice.
+
+        With `-o raw`, a `result_id` is printed on stdout instead, for scripts.
+        """
+        if self.is_json:
+            self.document(document)
+        elif self.form == "raw" and result_id is not None:
             print(result_id)
         else:
             self.notice(text)

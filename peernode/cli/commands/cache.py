@@ -33,10 +33,7 @@ def put(context: Context, key: str, value: str, ttl: int | None) -> None:
     content = read_value(value, REQUEST_BYTES_MAX)
     with context.connect() as node:
         node.call("cache.put", key=fsencode(key), value=content, ttl_ms=ttl)
-    if context.output.is_json:
-        context.output.document(as_json("key", fsencode(key)))
-    else:
-        context.output.notice("ok")
+    context.output.result(as_json("key", fsencode(key)), "ok")
 
 
 @client_command("get")
@@ -71,10 +68,7 @@ def delete(context: Context, keys: tuple[str, ...]) -> int:
     """
     with context.connect() as node:
         deleted = sum(node.cache_delete(fsencode(key)) for key in keys)
-    if context.output.is_json:
-        context.output.document({"deleted": deleted})
-    else:
-        context.output.notice(f"deleted {deleted} of {len(keys)}")
+    context.output.result({"deleted": deleted}, f"deleted {deleted} of {len(keys)}")
     return 0 if deleted else 3
 
 
@@ -104,12 +98,10 @@ def invalidate(context: Context, keys: tuple[str, ...], patterns: tuple[str, ...
     with context.connect() as node:
         removed = sum(node.cache_invalidate(fsencode(key), local=local) for key in keys)
         removed += sum(node.cache_invalidate(pattern=fsencode(glob), local=local) for glob in patterns)
-    if context.output.is_json:
-        context.output.document({"removed": removed})
-    else:
-        context.output.notice(
-            f"removed {removed} from this node's cache{'' if local else ', and notified the other nodes'}"
-        )
+    context.output.result(
+        {"removed": removed},
+        f"removed {removed} from this node's cache{'' if local else ', and notified the other nodes'}",
+    )
 
 
 @client_command("clear")
@@ -121,10 +113,7 @@ def clear(context: Context) -> None:
     """
     with context.connect() as node:
         removed = node.cache_clear()
-    if context.output.is_json:
-        context.output.document({"removed": removed})
-    else:
-        context.output.notice(f"removed {removed} from this node's cache")
+    context.output.result({"removed": removed}, f"removed {removed} from this node's cache")
 
 
 @client_command("stats")

@@ -36,8 +36,7 @@ def catalog(context: Context, name: str | None) -> None:
         )
     output = context.output
     if output.is_json:
-        for document in instances if output.form == "jsonl" else [instances]:
-            output.document(document)
+        output.json_list(instances)
     elif instances:
         columns = ("service", "member", "address", "port", "weight", "state", "reason")
         output.table(

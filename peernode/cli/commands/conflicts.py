@@ -95,10 +95,7 @@ def resolve(
     content = None if value is None else read_value(value)
     with context.connect() as node:
         version = node.resolve(fsencode(key), content, take=take, keyspace=keyspace, context=seen)
-    if context.output.is_json:
-        context.output.document({**as_json("key", fsencode(key)), "version": version})
-    else:
-        context.output.confirm(f"ok {version}", version)
+    context.output.result({**as_json("key", fsencode(key)), "version": version}, f"ok {version}", version)
 
 
 def fill_in_values(

@@ -38,10 +38,7 @@ def publish(context: Context, topic: str, data: str, acks: int | None) -> None:
     content = read_value(data)
     with context.connect() as node:
         published = node.publish(topic, content, acks=acks)
-    if context.output.is_json:
-        context.output.document({"id": published})
-    else:
-        context.output.confirm(f"ok {published}", published)
+    context.output.result({"id": published}, f"ok {published}", published)
 
 
 @client_command("subscribe")

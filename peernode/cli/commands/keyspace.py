@@ -99,14 +99,13 @@ def create(
         info = node.create_keyspace(
             name, policy, voters=voter_names, shards=shards, replicas=replicas, on=on or None
         )
-    if context.output.is_json:
-        context.output.document(info)
-        return
     outcome = "created" if info["created"] else "already exists:"
     voters_note = f", voters {voters_text(info)}" if info["voters"] else ""
     placement = info.get("placement")
     details = f", {parameters_text(placement)}" if placement else voters_note
-    context.output.confirm(f"{outcome} {name} ({info['policy']}{details}) {info['id']}", info["id"])
+    context.output.result(info, f"{outcome} {name} ({info['policy']}{details}) {info['id']}", info["id"])
+    if context.output.is_json:
+        return
     if unconfirmed := info.get("unconfirmed"):
         context.output.notice(
             f"not confirmed by {short_list(unconfirmed)}: until a member learns of this keyspace, "
@@ -134,10 +133,8 @@ def list_keyspaces(context: Context) -> None:
     with context.connect() as node:
         keyspaces = node.keyspaces()
     output = context.output
-    if output.form == "json":
-        output.document(keyspaces)
-    elif output.form == "jsonl":
-        output.lines(keyspaces)
+    if output.is_json:
+        output.json_list(keyspaces)
     else:
         show_table(output, keyspaces)
 
@@ -366,10 +363,7 @@ def vouch(context: Context) -> None:
     """
     with context.connect() as node:
         node.vouch()
-    if context.output.is_json:
-        context.output.document({"vouched": True})
-    else:
-        context.output.notice("this node can vote again")
+    context.output.result({"vouched": True}, "this node can vote again")
 
 
 @client_command("drop")
@@ -399,10 +393,10 @@ def drop(context: Context, name: str, keyspace_id: str, purge: bool) -> None:
             node.call("keyspace.drop", name=name, id=keyspace_id, purge=True)
         else:
             node.drop_keyspace(name, keyspace_id)
-    if context.output.is_json:
-        context.output.document({"name": name, "id": keyspace_id, "dropped": True})
-    else:
-        context.output.notice(f"dropped {name} {keyspace_id}" + "; the members are erasing its keys" * purge)
+    context.output.result(
+        {"name": name, "id": keyspace_id, "dropped": True},
+        f"dropped {name} {keyspace_id}" + "; the members are erasing its keys" * purge,
+    )
 
 
 def show_table(output: Output, keyspaces: list[Keyspace]) -> None:

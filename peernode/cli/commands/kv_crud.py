@@ -37,6 +37,11 @@ KEYSPACE = click.option(
     shell_complete=KEYSPACES,
     help="Use this keyspace instead of the default one.",
 )
+REQUEST_ID = click.option(
+    "--request-id",
+    metavar="ID",
+    help="Idempotency key of at least 16 bytes. A retry with the same ID is not applied twice.",
+)
 IF_VERSION = click.option(
     "--if-version",
     metavar="V",
@@ -68,11 +73,7 @@ CELL_BYTES_MAX = 1000
     type=click.Choice(("disk", "memory")),
     help="Return once the write is on disk, or once it is in memory, where a crash may lose it. Default: disk.",
 )
-@click.option(
-    "--request-id",
-    metavar="ID",
-    help="Idempotency key of at least 16 bytes. A retry with the same ID is not applied twice.",
-)
+@REQUEST_ID
 @click.option(
     "--context",
     "seen",
@@ -138,10 +139,9 @@ def set_key(
             context=seen,
             **({"while": "node"} if while_alive else {}),
         )
-    if context.output.is_json:
-        context.output.document({**as_json("key", fsencode(key)), **response})
-    else:
-        context.output.confirm(f"ok {response['version']}", response["version"])
+    context.output.result(
+        {**as_json("key", fsencode(key)), **response}, f"ok {response['version']}", response["version"]
+    )
 
 
 @click.argument("key", shell_complete=KEYS)
@@ -278,10 +278,7 @@ def delete_keys(context: Context, keys: tuple[str, ...], if_version: str | None,
         if isinstance(response, PeernodeError):
             raise response
     deleted = sum(response["deleted"] for response in responses)
-    if context.output.is_json:
-        context.output.document({"deleted": deleted})
-    else:
-        context.output.notice(f"deleted {deleted} of {len(keys)}")
+    context.output.result({"deleted": deleted}, f"deleted {deleted} of {len(keys)}")
     return 0 if deleted else 3
 
 

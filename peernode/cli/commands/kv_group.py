@@ -64,10 +64,9 @@ def touch(context: Context, key: str, ttl: int, keyspace: str | None) -> None:
     """
     with context.connect() as node:
         response = node.call("kv.touch", key=fsencode(key), ttl_ms=ttl, keyspace=keyspace)
-    if context.output.is_json:
-        context.output.document({**as_json("key", fsencode(key)), **response})
-    else:
-        context.output.confirm(f"ok {response['version']}", response["version"])
+    context.output.result(
+        {**as_json("key", fsencode(key)), **response}, f"ok {response['version']}", response["version"]
+    )
 
 
 for command in (

@@ -78,10 +78,8 @@ def list_leaves(context: Context, away_ms: int | None, problem_ms: int | None) -
         confirm_equality(node, leaves, reports)
         time_ms = node.info()["time_ms"]
     output = context.output
-    if output.form == "json":
-        output.document(leaves)
-    elif output.form == "jsonl":
-        output.lines(leaves)
+    if output.is_json:
+        output.json_list(leaves)
     elif leaves and problem_ms is not None:
         output.table(
             ("USER", "STATE", "FOR", "ID", "PROBLEMS"), [problem_row(leaf, patience) for leaf in leaves]

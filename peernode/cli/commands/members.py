@@ -62,12 +62,9 @@ def join(context: Context, seeds: tuple[str, ...], ticket: str | None) -> None:
     if "cluster_id" in response:
         with context.waits.waiting(KEEPS_JOINING):
             wait_until_joined(context, response["cluster_id"], daemon)
-    if context.output.is_json:
-        context.output.document(response)
-    else:
-        context.output.notice(
-            f"connecting to {', '.join(response['seeds'])}; see: peernode members, peernode status"
-        )
+    context.output.result(
+        response, f"connecting to {', '.join(response['seeds'])}; see: peernode members, peernode status"
+    )
 
 
 def wait_until_joined(context: Context, cluster_id: str, daemon: daemon_registry.Registration | None) -> None:
@@ -126,10 +123,7 @@ def leave(context: Context, force: bool, cancel: bool) -> None:
             if not context.has_timeout:
                 node.timeout_s = HANDOFF_TIMEOUT_S
             node.call("cluster.leave", force=force or None, wait=True)
-    if context.output.is_json:
-        context.output.document({"leaving": not cancel})
-    else:
-        context.output.notice("staying" if cancel else "leaving")
+    context.output.result({"leaving": not cancel}, "staying" if cancel else "leaving")
     if is_only_hub:
         context.output.notice(
             "warning: this was the only hub, so the members behind NAT cannot reach each other now; start it again, "
@@ -157,10 +151,7 @@ def forget(context: Context, name: str) -> None:
     """
     with context.connect() as node:
         removed = node.call("cluster.forget", name=name)
-    if context.output.is_json:
-        context.output.document(removed)
-    else:
-        context.output.notice(f"forgot {removed['name']} ({removed['id'][:8]})")
+    context.output.result(removed, f"forgot {removed['name']} ({removed['id'][:8]})")
     warn_of_only_copies(context, removed, "start it again to get them back")
 
 
@@ -301,10 +292,8 @@ def members(context: Context, state: str | None, tags: tuple[str, ...], away_ms:
             with suppress(NotAllowed):  # the list itself needs no grant
                 may_fail = node.health().get("may_fail", [])
     output = context.output
-    if output.form == "json":
-        output.document(selected)
-    elif output.form == "jsonl":
-        output.lines(selected)
+    if output.is_json:
+        output.json_list(selected)
     else:
         now_ms = int(time.time() * 1000)
         rows = [member_row(member, now_ms) for member in selected]
@@ -328,10 +317,8 @@ def list_away(context: Context, state: str | None, tags: tuple[str, ...], away_m
             member for member in node.roster() if is_away(member, away_ms) and matches(member, state, tags)
         ]
     output = context.output
-    if output.form == "json":
-        output.document(away)
-    elif output.form == "jsonl":
-        output.lines(away)
+    if output.is_json:
+        output.json_list(away)
     elif away:
         output.table(("NAME", "STATE", "AWAY", "LAST SEEN", "ID", "TAGS", "WHY"), list(map(away_row, away)))
     else:

@@ -27,6 +27,14 @@ def parse_network(context: click.Context, parameter: click.Parameter, value: str
         raise click.BadParameter(text, context, parameter) from None
 
 
+DATA_DIR = click.option(
+    "--data-dir",
+    type=argument_parsers.FileName(path_type=Path),
+    metavar="DIR",
+    help="Directory for the node's identity and database. Default: $PEERNODE_HOME/CLUSTER/NAME.",
+)
+
+
 def check_dead_after(context: click.Context, parameter: click.Parameter, value: int | None) -> int | None:
     if value is not None and not DEAD_AFTER_MIN_S <= value / 1000 <= DEAD_AFTER_MAX_S:
         text = (
@@ -110,12 +118,7 @@ def check_memory(context: click.Context, parameter: click.Parameter, size: int |
     help="Address that other nodes use to connect to this node, for example through NAT. "
     "Default: detected automatically.",
 )
-@click.option(
-    "--data-dir",
-    type=argument_parsers.FileName(path_type=Path),
-    metavar="DIR",
-    help="Directory for the node's identity and database. Default: $PEERNODE_HOME/CLUSTER/NAME.",
-)
+@DATA_DIR
 @click.option(
     "--socket",
     type=argument_parsers.FileName(path_type=Path),
@@ -324,12 +327,7 @@ def run(output: str | None, no_voter: bool, **given: Any) -> int:
 @click.option(
     "--name", metavar="NAME", callback=argument_parsers.node, help="Name of the node. Default: the host name."
 )
-@click.option(
-    "--data-dir",
-    type=argument_parsers.FileName(path_type=Path),
-    metavar="DIR",
-    help="Directory for the node's identity and database. Default: $PEERNODE_HOME/CLUSTER/NAME.",
-)
+@DATA_DIR
 def init(context: Context, name: str | None, data_dir: Path | None) -> int:
     """Create a cluster in an empty data directory, as `run` does, without starting the node.
 

@@ -263,10 +263,7 @@ def show_findings(context: Context, findings: list[verifying.SyncFinding], empty
 
 
 def show_success(context: Context, field: str, message: str) -> None:
-    if context.output.is_json:
-        context.output.document({field: True})
-    else:
-        context.output.notice(message)
+    context.output.result({field: True}, message)
 
 
 for each in (keep, sync, status, verify, history, recover, conflicts, resolve, unsync):

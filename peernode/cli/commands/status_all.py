@@ -54,7 +54,9 @@ def has_only_awaited_findings(rows: list[Row]) -> bool:
 
 
 def show_status(output: Output, rows: list[Row]) -> None:
-    if not show_json(output, rows):
+    if output.is_json:
+        output.json_list(rows)
+    else:
         output.table(COLUMNS, [cells_of(row) for row in rows])
 
 
@@ -83,18 +85,10 @@ def problem_summary(row: Row) -> str:
 
 
 def show_health(output: Output, rows: list[Row]) -> None:
-    if show_json(output, rows):
+    if output.is_json:
+        output.json_list(rows)
         return
     for row in rows:
         print(f"{one_line(row['name'])}: {'healthy' if row['healthy'] else 'degraded'}")
         for reason in row["reasons"]:
             print(f"  {one_line(str(reason))}")
-
-
-def show_json(output: Output, rows: list[Row]) -> bool:
-    """Print the rows if the output format is JSON or JSON Lines, and return whether they were printed."""
-    if output.form == "jsonl":
-        output.lines(rows)
-    elif output.is_json:
-        output.document(rows)
-    return output.is_json

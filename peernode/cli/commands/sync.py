@@ -136,10 +136,7 @@ def skip(context: Context) -> None:
     """
     with context.connect() as node:
         node.skip_first_sync()
-    if context.output.is_json:
-        context.output.document({})
-    else:
-        context.output.notice("this node no longer waits for its first sync, or for the rest of a broken one")
+    context.output.result({}, "this node no longer waits for its first sync, or for the rest of a broken one")
 
 
 def peer_rows(peers: list[SyncPeer], no_lag_text: str, *, is_confirmed: bool) -> list[tuple[object, ...]]:

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import math
 import os
-import pwd
 import re
 import signal
 import sys
@@ -23,6 +22,7 @@ from ...client import Client, PeernodeError, find_socket
 from ...client.transport.login import PASSWORD_FILE_VARIABLE, password_file
 from ...system import daemon_registry, socket_group
 from ...system.service_manager import OWN_SOCKET_VARIABLE
+from ...system.socket_group import user_name
 from ...text.file_names import path_variable
 from ...text.url_passwords import URL_PASSWORD
 from .. import unit_files
@@ -211,7 +211,7 @@ def service(
         after="network.target" if words[0] in ("run", "tunnel") else "peernode.service",
         paths=" ".join(map(quoted, data_paths(parsed))),
         command=" ".join((quoted(program), *(quoted(word).replace("$", "$$") for word in arguments))),
-        user=user_name(),
+        user=user_name(os.getuid()),
         variables=" ".join(quoted(f"{name}={value}") for name, value in unit_environment(parsed).items()),
         directory=working_directory(context),
         kind=kind,
@@ -411,13 +411,6 @@ def parse_command(context: click.Context, words: tuple[str, ...]) -> click.Conte
 
 def own_command() -> tuple[str, ...]:
     return sys.executable, "-P", "-m", "peernode"
-
-
-def user_name() -> str:
-    try:
-        return pwd.getpwuid(os.getuid()).pw_name
-    except KeyError:
-        return str(os.getuid())
 
 
 def working_directory(context: click.Context) -> str:

@@ -100,10 +100,8 @@ def list_tickets(context: Context) -> None:
     """List the tickets of all members, and the clients that they have admitted."""
     with context.connect() as node:
         tickets = node.call("ticket.list")
-    if context.output.form == "json":
-        context.output.document(tickets)
-    elif context.output.form == "jsonl":
-        context.output.lines(tickets)
+    if context.output.is_json:
+        context.output.json_list(tickets)
     else:
         print_tickets(context, tickets)
 

@@ -15,6 +15,7 @@ from ...text.json_bytes import as_json, jsonable
 from .. import argument_parsers
 from ..global_options import Context, client_command, client_group
 from ..output import format_age, printable
+from .kv_crud import REQUEST_ID
 
 PAIR = "K=V"
 TRANSACTION_BYTES_MAX = 8 << 20
@@ -34,11 +35,7 @@ TRANSACTION_BYTES_MAX = 8 << 20
     callback=argument_parsers.text,
     help="Coordinated keyspace that contains the keys.",
 )
-@click.option(
-    "--request-id",
-    metavar="ID",
-    help="Idempotency key of at least 16 bytes. A retry with the same ID is not applied twice.",
-)
+@REQUEST_ID
 def txn(
     context: Context,
     equal: tuple[str, ...],
@@ -121,15 +118,12 @@ def from_stdin(context: Context, keyspace: str | None) -> None:
 def commit(context: Context, params: dict[str, Any]) -> None:
     with context.connect() as node:
         result = node.commit(params)
-    if context.output.is_json:
-        keys = (write["key"] for write in params.get("writes", ()))
-        written = [as_json("key", key.encode() if isinstance(key, str) else key) for key in keys]
-        versions = [
-            {**key, "version": version} for key, version in zip(written, result["versions"], strict=True)
-        ]
-        context.output.document({"txid": result["txid"], "writes": versions})
-    else:
-        context.output.confirm(f"ok {result['txid']}", result["txid"])
+    keys = (write["key"] for write in params.get("writes", ()))
+    written = [as_json("key", key.encode() if isinstance(key, str) else key) for key in keys]
+    versions = [{**key, "version": version} for key, version in zip(written, result["versions"], strict=True)]
+    context.output.result(
+        {"txid": result["txid"], "writes": versions}, f"ok {result['txid']}", result["txid"]
+    )
 
 
 @client_command("list")
@@ -145,10 +139,8 @@ def list_doubtful(context: Context) -> None:
         transactions = node.transactions()
     output = context.output
     documents = [jsonable(status) for status in transactions]
-    if output.form == "json":
-        output.document(documents)
-    elif output.form == "jsonl":
-        output.lines(documents)
+    if output.is_json:
+        output.json_list(documents)
     else:
         rows = [
             (

@@ -366,10 +366,8 @@ def print_list(
     notes: list[str],
 ) -> None:
     """Print items as JSON, or their rows as a table. It has a column of notes only if there are any."""
-    if context.output.form == "json":
-        context.output.document(items)
-    elif context.output.form == "jsonl":
-        context.output.lines(items)
+    if context.output.is_json:
+        context.output.json_list(items)
     elif any(notes):
         context.output.table((*header, "NOTE"), [(*row, note) for row, note in zip(rows, notes, strict=True)])
     else:
