@@ -8,6 +8,7 @@ input until the peer closes too.
 from __future__ import annotations
 
 import socket
+from contextlib import suppress
 
 import trio
 
@@ -21,12 +22,12 @@ async def lingering_close(stream: TlsStream, final_bytes: bytes) -> None:
     This is shielded from cancellation, and takes at most `CLOSE_S` even if the peer does not read.
     """
     with trio.move_on_after(CLOSE_S, shield=True):
-        try:
+        with suppress(
+            OSError, trio.BrokenResourceError, trio.ClosedResourceError
+        ):  # the connection is already closed
             if final_bytes:
                 await stream.send_all(final_bytes)
                 await _shutdown_and_drain(stream.socket)
-        except (OSError, trio.BrokenResourceError, trio.ClosedResourceError):
-            pass  # the connection is already closed
     stream.socket.close()
 
 
@@ -36,11 +37,9 @@ async def reject_plain_connection(sock: trio.socket.SocketType, final_bytes: byt
     The caller closes the socket.
     """
     with trio.move_on_after(CLOSE_S):
-        try:
+        with suppress(OSError, trio.ClosedResourceError):  # the connection is already closed
             await sock.send(final_bytes)  # one send suffices: a few bytes, into an empty buffer
             await _shutdown_and_drain(sock)
-        except (OSError, trio.ClosedResourceError):
-            pass  # the connection is already closed
 
 
 async def _shutdown_and_drain(sock: trio.socket.SocketType) -> None:

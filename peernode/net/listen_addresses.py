@@ -12,9 +12,9 @@ from collections.abc import Callable, Sequence
 from contextlib import ExitStack
 from dataclasses import dataclass
 from ipaddress import ip_address
-from typing import Self
 
 from ..limits import ADDRESSES_OF_NAME_MAX
+from ..system.self_closing import SelfClosing
 from .address import scoped_host
 
 ABSENT_ADDRESS_ERRNOS = (errno.EADDRNOTAVAIL, errno.EAFNOSUPPORT)
@@ -24,7 +24,7 @@ CLIENT_BACKLOG = 1024
 
 
 @dataclass(frozen=True, slots=True)
-class Listener:
+class Listener(SelfClosing):
     """The listening TCP sockets of one port. Leaving a `with` block closes them."""
 
     sockets: Sequence[socket.socket]
@@ -38,12 +38,6 @@ class Listener:
     def close(self) -> None:
         for sock in self.sockets:
             sock.close()
-
-    def __enter__(self) -> Self:
-        return self
-
-    def __exit__(self, *_: object) -> None:
-        self.close()
 
 
 def listen_hosts(name: str) -> list[str]:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from contextlib import suppress
 
 import trio
 
@@ -22,21 +23,17 @@ async def relay(
     """
 
     async def forward_to_stream() -> None:
-        try:
+        with suppress(OSError, *STREAM_ERRORS):  # one of the connections has closed
             while chunk := await sock.recv(RECEIVE_BYTES_MAX):
                 monitor.on_use()
                 await stream.send_all(chunk)
-        except (OSError, *STREAM_ERRORS):
-            pass  # one of the connections has closed
         nursery.cancel_scope.cancel()
 
     async with while_acknowledged(stream.socket, is_urgent) as monitor, trio.open_nursery() as nursery:
         nursery.start_soon(forward_to_stream)
-        try:
+        with suppress(OSError, *STREAM_ERRORS):
             while chunk := await stream.receive_some():
                 monitor.on_use()
                 while chunk:
                     chunk = chunk[await sock.send(chunk) :]
-        except (OSError, *STREAM_ERRORS):
-            pass
         nursery.cancel_scope.cancel()

@@ -13,12 +13,13 @@ import subprocess
 import threading
 import time
 from collections.abc import Iterable, Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from pathlib import Path
 
 from ..system import daemon_registry
 from ..system.boot_clock import monotonic_s
+from ..system.descriptors import open_fd
 
 POLL_S = 0.01
 INTERRUPTS = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
@@ -112,8 +113,7 @@ def spawn(command: list[str], environment: dict[str, str], log: Path) -> Detache
 
     posix_spawn would not do everywhere: whether it can make a session depends on the libc that Python was built with.
     """
-    output = os.open(log, os.O_WRONLY | os.O_CREAT | os.O_APPEND, 0o600)
-    try:
+    with open_fd(log, os.O_WRONLY | os.O_CREAT | os.O_APPEND) as output:
         child = subprocess.Popen(
             command,
             env=environment,
@@ -122,8 +122,6 @@ def spawn(command: list[str], environment: dict[str, str], log: Path) -> Detache
             stderr=output,
             start_new_session=True,
         )
-    finally:
-        os.close(output)
     _started.append(child)
     return DetachedProcess(child.pid, daemon_registry.process_started(child.pid) or "ended")
 
@@ -158,7 +156,5 @@ def await_exit(processes: Iterable[DetachedProcess], timeout_s: float) -> list[D
 
 def _reap(pid: int) -> None:
     """Collect a child's exit status, so that it does not remain a zombie. Does nothing for a non-child."""
-    try:
+    with suppress(ChildProcessError):
         os.waitpid(pid, os.WNOHANG)
-    except ChildProcessError:
-        pass

@@ -15,6 +15,7 @@ from contextlib import suppress
 from pathlib import Path
 
 from ..limits import RESERVE_BELOW_BYTES, RESERVE_BYTES
+from ..system.descriptors import open_fd
 from ..system.disk_usage import disk_usage
 from .wal_index import file_system_type
 
@@ -87,15 +88,12 @@ class Reserve:
 
     def _grow(self, size: int, target: int) -> None:
         can_preallocate = file_system_type(self._path.parent) in PREALLOCATING
-        file = os.open(self._path, os.O_WRONLY | os.O_CREAT | os.O_CLOEXEC, 0o600)
-        try:
+        with open_fd(self._path, os.O_WRONLY | os.O_CREAT | os.O_CLOEXEC) as file:
             for offset in range(size, target, STEP_BYTES):
                 if can_preallocate:
                     os.posix_fallocate(file, offset, min(STEP_BYTES, target - offset))
                 else:
                     os.pwrite(file, os.urandom(min(STEP_BYTES, target - offset)), offset)
-        finally:
-            os.close(file)
 
     def _size(self) -> int:
         try:

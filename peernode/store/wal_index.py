@@ -15,6 +15,7 @@ from contextlib import suppress
 from pathlib import Path
 
 from ..limits import DISK_FREE_BYTES_MIN
+from ..system.descriptors import open_fd
 from ..system.disk_usage import disk_usage
 
 SHARED, PRIVATE = "unix", "unix-excl"
@@ -50,16 +51,13 @@ def file_system_type(directory: Path) -> str:
 
     The mount is found by its id, because each btrfs subvolume has a device number of its own.
     """
-    handle = os.open(directory, os.O_RDONLY | os.O_DIRECTORY)
-    try:
+    with open_fd(directory, os.O_RDONLY | os.O_DIRECTORY) as handle:
         with suppress(OSError):  # see proc_pid_fdinfo(5) and proc_pid_mountinfo(5)
             mount_id = Path(f"/proc/self/fdinfo/{handle}").read_bytes().partition(b"mnt_id:")[2].split()[:1]
             for line in Path("/proc/self/mountinfo").read_bytes().split(b"\n"):
                 if mount_id and line.split()[:1] == mount_id:
                     return os.fsdecode(line.partition(b" - ")[2].split()[0])
         return ""
-    finally:
-        os.close(handle)
 
 
 def _connect(path: Path, vfs: str) -> sqlite3.Connection:

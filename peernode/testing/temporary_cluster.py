@@ -8,13 +8,14 @@ from collections.abc import Callable, Iterable
 from functools import partial
 from itertools import permutations
 from pathlib import Path
-from typing import Literal, Self, TypeVar
+from typing import Literal, TypeVar
 
 from ..client import Client, Closed, PeernodeError, TimedOut
 from ..client.calls.requests import Duration, seconds
 from ..client.connect import patience_for
 from ..sandbox import ClusterError, LocalCluster, NodeView
 from ..system.boot_clock import monotonic_s
+from ..system.self_closing import SelfClosing
 from .keeper import CLUSTER, Keeper
 
 __tracebackhide__ = True  # pytest shows the line of the test instead
@@ -31,7 +32,7 @@ LOG_TAIL_BYTES = 10_000
 """The most of each node's log that the report of a failure shows."""
 
 
-class TemporaryCluster:
+class TemporaryCluster(SelfClosing):
     """The nodes n1 to n`count`, which listen on 127.0.0.1 and keep their data in a temporary directory.
 
     They end with `close`, or with this process. `redis` and `http` open those ports. A node keeps its addresses
@@ -59,12 +60,6 @@ class TemporaryCluster:
                 error.add_note(f"The log of {name}:\n{tail}")
             self.close()
             raise
-
-    def __enter__(self) -> Self:
-        return self
-
-    def __exit__(self, *_: object) -> None:
-        self.close()
 
     def close(self) -> None:
         """Close the clients, kill the nodes, and delete their data."""

@@ -83,7 +83,7 @@ class DriftRepair:
             ]
             changed = [difference for difference in new if difference.kind is not DifferenceKind.MISSING]
             missing += [difference for difference in new if difference.kind is DifferenceKind.MISSING]
-            reverted = self._reverted(table, changed)
+            reverted = self._reverted(changed)
             is_suspect |= bool(suspects or reverted) or len(missing) > UNLOGGED_DELETES_MAX
             if changed and not unlogged:
                 self._log_message(
@@ -109,7 +109,7 @@ class DriftRepair:
             yield from self._hold_or_restore(table, missing, repairs=repairs)
         return missing
 
-    def _reverted(self, table: SyncedTable, changed: list[RowDifference]) -> list[RowDifference]:
+    def _reverted(self, changed: list[RowDifference]) -> list[RowDifference]:
         if not changed:
             return []
         with self._transaction(False):

@@ -13,6 +13,7 @@ import os
 import secrets
 import stat
 from collections.abc import Iterator, Sequence
+from contextlib import suppress
 from pathlib import Path
 from types import TracebackType
 from typing import NamedTuple, Self
@@ -245,10 +246,8 @@ def exists(name: bytes, directory: int) -> bool:
 
 def descend(directory: int, name: bytes) -> int:
     """Open the subdirectory `name`, creating it if needed. Close the parent and return the new fd."""
-    try:
+    with suppress(FileExistsError):
         os.mkdir(name, 0o700, dir_fd=directory)
-    except FileExistsError:
-        pass
     child = os.open(name, os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW | os.O_CLOEXEC, dir_fd=directory)
     os.close(directory)
     return child

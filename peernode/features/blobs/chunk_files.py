@@ -24,6 +24,7 @@ from peernode.protocol.core.blob_format import chunk_of
 from peernode.protocol.limits import CHUNK_BYTES_MAX
 
 from ...system.atomic_files import sync_directory
+from ...system.descriptors import open_fd
 from ...system.disk_usage import chunk_reserve_bytes, disk_usage
 
 CHUNKS_DIRECTORY = "chunks"
@@ -140,14 +141,11 @@ class ChunkFiles:
 
 def _read_file(path: str) -> bytes:
     """Read a file into a buffer of its exact size, because shrinking a larger one fragments the heap."""
-    descriptor = os.open(path, os.O_RDONLY)
-    try:
+    with open_fd(path, os.O_RDONLY) as descriptor:
         data, size = b"", min(os.fstat(descriptor).st_size, CHUNK_BYTES_MAX + 1)
         while len(data) < size and (rest := os.read(descriptor, size - len(data))):
             data += rest
         return data
-    finally:
-        os.close(descriptor)
 
 
 def names_in(directory: Path, pattern: str) -> Iterator[str]:

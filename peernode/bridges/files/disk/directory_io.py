@@ -21,6 +21,7 @@ from itertools import chain
 from pathlib import Path
 
 from ....limits import BRIDGED_BYTES_MAX, SYNCED_FILE_DEFAULT_BYTES
+from ....system.descriptors import open_fd, sync_file
 from ....text.progress import size_text
 from ..ignore.rules import IGNORE_FILE, TEMP_PREFIX
 from ..path_versions import (
@@ -487,15 +488,6 @@ def set_times(file: int, accessed_ns: int, modified_ns: int) -> None:
         os.utime(file, (nearest_s, nearest_s))
 
 
-def sync_file(file: int) -> None:
-    """Sync an open file or directory, unless its file system is read-only or has no such operation."""
-    try:
-        os.fsync(file)
-    except OSError as error:
-        if error.errno not in (errno.EINVAL, errno.EROFS):
-            raise
-
-
 def set_owner_and_mode(file: int, body: PathState) -> PathState:
     """Apply the owner and mode in `body` to an open file, where permitted. Return its new summary."""
     for owner in ((owner_id(body.user, is_user=True), -1), (-1, owner_id(body.group, is_user=False))):
@@ -563,12 +555,3 @@ def rename_at(parent: int, old: bytes, new: bytes, flags: int) -> None:
         os.link(new, old + b"+", src_dir_fd=parent, dst_dir_fd=parent, follow_symlinks=False)
         os.rename(old, new, src_dir_fd=parent, dst_dir_fd=parent)
         os.rename(old + b"+", old, src_dir_fd=parent, dst_dir_fd=parent)
-
-
-@contextmanager
-def open_fd(name: bytes, flags: int, parent: int | None) -> Iterator[int]:
-    file = os.open(name, flags, dir_fd=parent)
-    try:
-        yield file
-    finally:
-        os.close(file)

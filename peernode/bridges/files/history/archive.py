@@ -35,11 +35,12 @@ import msgpack
 
 from ....limits import FILE_HISTORY_BYTES_MAX
 from ....system import daemon_registry
+from ....system.descriptors import open_fd
 from ....system.disk_usage import disk_usage
 from ...age_clock import DOWNTIME_SHARE, AgeClock, Reading
 from ...cluster_clock import TOLERANCE_MS
 from ...history_space import NO_SPACE, PINNED_S, available_bytes
-from ..disk.directory_io import OPEN_DIRECTORY_FLAGS, open_fd
+from ..disk.directory_io import OPEN_DIRECTORY_FLAGS
 from ..disk.staged_file import StagedFile
 from ..path_versions import ABSENT, PathState, display_path
 from .pinning import Pins

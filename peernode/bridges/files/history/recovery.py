@@ -10,9 +10,10 @@ from contextlib import contextmanager
 from typing import NamedTuple
 
 from ....client.blobs import Chunk, chunk_of, reference_of
+from ....system.descriptors import open_fd
 from ....text.point_in_time import format_time
 from ...history_space import GAP_MS_MIN, WRONG_CLOCK_WARNING, late_arrival_warning
-from ..disk.directory_io import UnsupportedPath, open_fd
+from ..disk.directory_io import UnsupportedPath
 from ..ignore.databases import Databases
 from ..large.large_format import read_chunks
 from ..path_versions import ABSENT, DIRECTORY, LargeContent, PathState, is_safe_path, is_within, parents_of

@@ -19,6 +19,7 @@ from pathlib import Path
 
 from ....limits import REPORTED_NAMES_MAX
 from ....system.daemon_registry import make_directories
+from ....system.descriptors import open_fd
 from ...database_lock import (
     LOCK_SUFFIX,
     SENDER_SUFFIX,
@@ -124,12 +125,11 @@ class Databases:
 
     def _is_sqlite(self, path: bytes) -> bool:
         """Read a file's header. Closing it releases no lock, because this process has none on the user's files."""
-        with suppress(OSError):
-            file = os.open(self._root + path, os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK)
-            try:
-                return os.pread(file, len(HEADER), 0) == HEADER
-            finally:
-                os.close(file)
+        with (
+            suppress(OSError),
+            open_fd(self._root + path, os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK) as file,
+        ):
+            return os.pread(file, len(HEADER), 0) == HEADER
         return False
 
 

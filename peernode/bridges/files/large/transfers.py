@@ -16,7 +16,8 @@ from queue import PriorityQueue
 from ....client import Client, PeernodeError
 from ....client.blobs import Blobs, chunk_of, reference_of
 from ....limits import FILE_TRANSFERS_MAX
-from ..disk.directory_io import SyncedDirectory, signature_of, sync_file
+from ....system.descriptors import sync_file
+from ..disk.directory_io import SyncedDirectory, signature_of
 from ..disk.staged_file import StagedFile
 from ..path_versions import LargeContent, StatSignature, size_of, times_of
 from .large_format import read_chunks

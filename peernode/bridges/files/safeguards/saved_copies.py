@@ -12,7 +12,8 @@ from collections.abc import Callable
 from contextlib import AbstractContextManager
 from pathlib import Path
 
-from ..disk.directory_io import OPEN_DIRECTORY_FLAGS, create_at, open_fd
+from ....system.descriptors import open_fd
+from ..disk.directory_io import OPEN_DIRECTORY_FLAGS, create_at
 from ..disk.staged_file import StagedFile
 from ..ignore.rules import TEMP_PREFIX
 from ..path_versions import PathState, display_path

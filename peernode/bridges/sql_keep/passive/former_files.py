@@ -17,6 +17,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from ....system.atomic_files import replace_file
+from ....system.descriptors import open_fd
 from ...age_clock import BOOT_ID
 from ...sqlite_locks import SHARED_BYTES, lock_on
 from ..shared.tamper_detection import is_same_file
@@ -116,11 +117,8 @@ class FormerFiles:
         return False
 
     def _is_used_as(self, name: Path, file: FileId) -> bool:
-        descriptor = os.open(name, os.O_RDONLY | os.O_NONBLOCK)
-        try:
+        with open_fd(name, os.O_RDONLY | os.O_NONBLOCK) as descriptor:
             return FileId.of(descriptor) == file and self._is_in_use(descriptor)
-        finally:
-            os.close(descriptor)
 
     def _save(self) -> None:
         """Save the list of replaced database files. It is not synced, because no lock outlasts a power cut."""

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import errno
 import fcntl
 import os
 import struct
@@ -79,12 +78,3 @@ def generation_of(file: int) -> int:
     with suppress(OSError):
         return int(struct.unpack_from("I", fcntl.ioctl(file, FS_IOC_GETVERSION, bytes(8)))[0])
     return 0
-
-
-def sync(file: int) -> None:
-    """Flush an open file or directory to the disk, unless its file system cannot be written at all."""
-    try:
-        os.fsync(file)
-    except OSError as error:
-        if error.errno not in (errno.EROFS, errno.EINVAL):
-            raise

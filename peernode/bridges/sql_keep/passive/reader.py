@@ -20,6 +20,7 @@ from contextlib import suppress
 from heapq import nlargest
 from pathlib import Path
 
+from ....system.descriptors import sync_file
 from ..shared import page_checksums
 from ..shared.file_permissions import PERMISSIONS
 from ..shared.page_checksums import (
@@ -41,7 +42,7 @@ from .file_scan import FileScan
 from .former_files import FormerFiles
 from .obstacles import NoSnapshot, Obstacle
 from .open_database import OpenDatabase
-from .probes import HEADER_BYTES, Stamp, opened, sync
+from .probes import HEADER_BYTES, Stamp, opened
 from .recent_pages import RecentPages
 from .wal_reader import WalBroken, WalEnd, WalFile, WalFollower
 
@@ -192,13 +193,13 @@ class PassiveFile:
             # A journal that may not be read has appeared after the snapshot.
             with suppress(PermissionError), opened(self.path, suffix) as log:
                 if log is not None:
-                    sync(log)
+                    sync_file(log)
         if self._open is not None:
-            sync(self._open.descriptor)
+            sync_file(self._open.descriptor)
         # A commit may consist in deleting the journal.
         with suppress(PermissionError), opened(self.path.parent, "") as directory:
             if directory is not None:
-                sync(directory)
+                sync_file(directory)
 
     def _take_snapshot(self) -> None:
         if self._open is not None and self._open.is_replaced:

@@ -9,6 +9,7 @@ from contextlib import suppress
 from pathlib import Path
 
 from ....system.atomic_files import sync_directory
+from ....system.descriptors import open_fd
 from .page_checksums import PageReader
 from .tamper_detection import SUFFIXES, lstat_or_none
 from .wal import DatabaseBusy, write_all
@@ -58,8 +59,7 @@ def fill(path: Path, read: PageReader, count: int) -> None:
 
     The header is written last, so that a crash leaves a file that SQLite does not accept as a database.
     """
-    file = os.open(path, os.O_RDWR | os.O_NOFOLLOW)
-    try:
+    with open_fd(path, os.O_RDWR | os.O_NOFOLLOW) as file:
         try:
             fcntl.lockf(file, fcntl.LOCK_EX | fcntl.LOCK_NB, LOCK_BYTES, LOCK_OFFSET)
         except (BlockingIOError, PermissionError):
@@ -76,8 +76,6 @@ def fill(path: Path, read: PageReader, count: int) -> None:
         except OSError:
             os.ftruncate(file, 0)
             raise
-    finally:
-        os.close(file)
 
 
 def rename(database: Path, name: Path) -> None:

@@ -1,0 +1,20 @@
+"""The context manager protocol for objects that have a `close` method."""
+
+from __future__ import annotations
+
+from typing import Self
+
+
+class SelfClosing:
+    """A base class whose instances are closed at the end of a `with` block."""
+
+    __slots__ = ()
+
+    def close(self) -> None:
+        raise NotImplementedError
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self.close()
