@@ -8,7 +8,10 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator
+from contextlib import contextmanager
 from enum import StrEnum
+from typing import TypeVar
 
 import msgspec
 
@@ -50,6 +53,25 @@ class ProtocolViolation(Exception):
 
 DECODE_ERRORS = (msgspec.MsgspecError, ValueError, OverflowError, RecursionError)
 """All exceptions that msgspec may raise when it decodes untrusted bytes."""
+
+T = TypeVar("T")
+
+
+@contextmanager
+def rejecting_malformed(subject: str) -> Iterator[None]:
+    """Turn a decoding error into a `ProtocolViolation` (MALFORMED), whose detail begins with `subject`."""
+    try:
+        yield
+    except DECODE_ERRORS as error:
+        raise ProtocolViolation(CloseReason.MALFORMED, f"{subject}: {error}") from None
+
+
+def try_decode(data: bytes | msgspec.Raw | None, kind: type[T]) -> T | None:
+    """Decode untrusted MessagePack. Return None if it is missing or malformed."""
+    try:
+        return msgspec.msgpack.decode(data or b"", type=kind)
+    except DECODE_ERRORS:
+        return None
 
 
 class Outcome(msgspec.Struct, frozen=True):

@@ -24,7 +24,7 @@ from peernode.protocol.types import NodeId
 from ..api.api import Api, FeatureState
 from ..bridge_reports import FAILOVER
 from ..limits import CLAIM_POLL_S, WRITER_HANDOVER_S
-from ..net.bulk_connection import BulkError
+from ..net.bulk_connection import BulkError, decode_body
 from ..runtime.runtime import Runtime
 from .expected_bridges import EXPECTED_BRIDGES, BridgeConnection, BridgeIdentity
 
@@ -65,10 +65,7 @@ class WriterHandover:
 
     async def answer_notice(self, sender: NodeId, body: bytes) -> bytes:
         """Note a voter's `StopNotice`, and return whether it should wait for a writer on this node."""
-        try:
-            notice = msgspec.msgpack.decode(body, type=StopNotice)
-        except DECODE_ERRORS as error:
-            raise BulkError(f"the request is malformed: {error}") from None
+        notice = decode_body(body, StopNotice)
         runs = self._live_runs()
         self._notices = {run: until_s for run, until_s in self._notices.items() if runs.get(run[0]) == run[1]}
         if sender in runs:

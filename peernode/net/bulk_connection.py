@@ -11,10 +11,12 @@ from collections.abc import Awaitable, Callable, Mapping
 from contextlib import nullcontext, suppress
 from enum import IntEnum
 from struct import Struct
-from typing import NamedTuple
+from typing import NamedTuple, TypeVar
 
+import msgspec
 import trio
 
+from peernode.protocol.errors import DECODE_ERRORS
 from peernode.protocol.types import NodeId
 
 from ..limits import (
@@ -26,6 +28,8 @@ from ..limits import (
 )
 from .link import TrafficCounters
 from .tls_stream import RECORD_BYTES_MAX, TCP_NOTSENT_LOWAT, TlsStream
+
+T = TypeVar("T")
 
 BULK_PREFIX = b"B"
 """The byte that precedes the TLS handshake of a bulk connection."""
@@ -208,3 +212,11 @@ class BulkConnection:
                 self._on_activity()
         except trio.BrokenResourceError as error:
             self._on_broken(error)
+
+
+def decode_body(body: bytes, body_type: type[T]) -> T:
+    """Decode the body of a request or a response. Raises `BulkError`."""
+    try:
+        return msgspec.msgpack.decode(body, type=body_type)
+    except DECODE_ERRORS as error:
+        raise BulkError(f"the {body_type.__name__} message is malformed: {error}") from None

@@ -59,7 +59,6 @@ class Link:
     """Reads and writes frames on an authenticated connection to one peer.
 
     `early_frames` arrived together with the handshake, and `decoder` may hold the start of the next frame.
-    `cuts_frames` is whether the peer accepts large frames in parts.
     """
 
     def __init__(
@@ -73,7 +72,6 @@ class Link:
         read_loop: ReadLoop,
         *,
         is_compressed: bool = False,
-        cuts_frames: bool = False,
     ) -> None:
         self.id, self.peer = link, peer
         self._read_loop = read_loop
@@ -83,7 +81,7 @@ class Link:
         self._early_frames = early_frames
         self._compression = FrameCompression(LINK_WINDOW_BITS, FRAME_BYTES_MAX) if is_compressed else None
         self._unpacked, self._parts = FrameDecoder(), FrameDecoder()
-        self.outbox = Outbox(self._compression, cuts=cuts_frames)
+        self.outbox = Outbox(self._compression)
         self._parked = trio.lowlevel.ParkingLot()
         self._closing = self._has_backlog = False
         self._scope = trio.CancelScope()

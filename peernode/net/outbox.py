@@ -26,13 +26,10 @@ QueuedFrame = tuple[bytes, bool]
 
 
 class Outbox:
-    """The control and bulk frames that are queued for sending on one link.
+    """The control and bulk frames that are queued for sending on one link."""
 
-    `cuts` is whether the peer accepts large frames in parts.
-    """
-
-    def __init__(self, compression: FrameCompression | None = None, *, cuts: bool = False) -> None:
-        self._compression, self._cuts = compression, cuts
+    def __init__(self, compression: FrameCompression | None = None) -> None:
+        self._compression = compression
         self._control: deque[QueuedFrame] = deque()
         self._bulk: deque[QueuedFrame] = deque()
         self._control_bytes = self._bulk_bytes = 0
@@ -49,7 +46,7 @@ class Outbox:
             if self._bulk_bytes + len(frame) > LINK_QUEUE_BYTES_MAX:
                 self.shed += 1
                 return True
-            for part in _cut(frame) if self._cuts and len(frame) > SEND_BYTES_MAX else (frame,):
+            for part in _cut(frame) if len(frame) > SEND_BYTES_MAX else (frame,):
                 self._bulk.append((part, compresses))
                 self._bulk_bytes += len(part)
             return True

@@ -32,10 +32,6 @@ class PackedField(msgspec.Struct, array_like=True, frozen=True, gc=False):
     value: bytes | None
     expires_ms: int = 0
 
-    @property
-    def rank(self) -> tuple[int, bool, bytes, int]:
-        return self.written_ms, self.value is not None, self.value or b"", self.expires_ms
-
 
 class MalformedValue(Exception):
     """A value begins like a packed collection, but cannot be decoded."""

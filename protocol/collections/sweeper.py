@@ -23,7 +23,7 @@ from ..keyspaces.definitions import MEMBERS_KEYSPACE
 from ..limits import REPAIR_STEP_BYTES_MAX
 from ..replica.entry import row_bytes
 from ..replica.replica import Replica
-from ..replica.store import Store
+from ..replica.store import Store, has_prefix
 from ..types import FullKey, Instant
 from .layout import HEADERS, deadline_of, is_header, prefix_of, written_of
 from .majority_watermark import MajorityWatermark
@@ -140,6 +140,4 @@ class CollectionSweeper:
 
         Tombstones are included, because a tombstone may remove a member of the key's packed value.
         """
-        stored = next(iter(self._store.full_keys_after((MEMBERS_KEYSPACE, prefix))), None)
-        is_stored = stored is not None and stored[0] == MEMBERS_KEYSPACE and stored[1].startswith(prefix)
-        return is_stored or bool(self._reader.staged_rows(prefix))
+        return has_prefix(self._store, MEMBERS_KEYSPACE, prefix) or bool(self._reader.staged_rows(prefix))

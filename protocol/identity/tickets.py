@@ -27,7 +27,7 @@ from unicodedata import normalize
 
 import msgspec
 
-from ..errors import DECODE_ERRORS, CloseReason, ProtocolViolation, RequestError
+from ..errors import DECODE_ERRORS, CloseReason, ProtocolViolation, RequestError, rejecting_malformed
 from ..limits import (
     ADDRESS_CHARS_MAX,
     CERTIFICATE_BYTES_MAX,
@@ -290,28 +290,20 @@ def _unpack(text: str) -> Ticket | None:
 
 def decode_challenge(payload: bytes) -> JoinChallenge:
     """Decode the issuer's join challenge. Raises `ProtocolViolation` (MALFORMED)."""
-    try:
+    with rejecting_malformed("malformed join challenge"):
         return _challenge_decoder.decode(payload)
-    except DECODE_ERRORS as error:
-        raise ProtocolViolation(CloseReason.MALFORMED, f"malformed join challenge: {error}") from None
 
 
 def decode_request(payload: bytes) -> JoinRequest:
     """Decode the joiner's request. Raises `ProtocolViolation` (MALFORMED)."""
-    try:
+    with rejecting_malformed("malformed join request"):
         return _request_decoder.decode(payload)
-    except DECODE_ERRORS as error:
-        raise ProtocolViolation(CloseReason.MALFORMED, f"malformed join request: {error}") from None
 
 
 def decode_response(payload: bytes) -> JoinGranted | JoinDenied:
     """Decode the issuer's response to a join request. Raises `ProtocolViolation` (MALFORMED)."""
-    try:
+    with rejecting_malformed("malformed reply to a join request"):
         return _response_decoder.decode(payload)
-    except DECODE_ERRORS as error:
-        raise ProtocolViolation(
-            CloseReason.MALFORMED, f"malformed reply to a join request: {error}"
-        ) from None
 
 
 def answer_challenge(

@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import msgspec
 
-from ..errors import DECODE_ERRORS
+from ..errors import try_decode
 from .definitions import INTERNAL_KEY_PREFIX
 from .voter_identity import FIRST_EPOCH, VoterId, check_voters
 
@@ -129,14 +129,7 @@ def encode(change: NextVoters) -> bytes:
 
 def decode(value: bytes | None) -> NextVoters | None:
     """Decode a stored `NextVoters`. Return None if it is missing, malformed or has an invalid voter set."""
-    if value is None:
-        return None
-    try:
-        change = _decoder.decode(value)
-    except DECODE_ERRORS:
+    if (change := try_decode(value, NextVoters)) is None:
         return None
     is_valid = check_voters(change.voters) is None and list(change.voters) == sorted(change.voters)
     return change if is_valid else None
-
-
-_decoder = msgspec.msgpack.Decoder(NextVoters)

@@ -8,7 +8,7 @@ from typing import Annotated, Literal
 
 import msgspec
 
-from ..errors import DECODE_ERRORS
+from ..errors import try_decode
 from ..limits import SHARD_REPLICAS_MAX, SHARDS_MAX, TAGS_MAX
 
 SHARDED = "sharded"
@@ -53,7 +53,4 @@ def hash_slot(key: bytes) -> int:
 
 def decode_placement(parameters: msgspec.Raw) -> Placement | None:
     """Decode the parameters of a sharded definition. Return None if this version does not understand them."""
-    try:
-        return msgspec.msgpack.decode(parameters, type=Placement)
-    except DECODE_ERRORS:
-        return None
+    return try_decode(parameters, Placement)

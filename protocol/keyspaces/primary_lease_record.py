@@ -10,7 +10,7 @@ from typing import Annotated
 
 import msgspec
 
-from ..errors import DECODE_ERRORS
+from ..errors import try_decode
 from ..types import NodeId
 
 LEASE_KEY = b""
@@ -32,10 +32,4 @@ def encode(lease: PrimaryLease) -> bytes:
 
 def decode(value: bytes | None) -> PrimaryLease | None:
     """Decode the value of a lease row. Return None if it is missing or malformed."""
-    try:
-        return _decoder.decode(value or b"")
-    except DECODE_ERRORS:
-        return None
-
-
-_decoder = msgspec.msgpack.Decoder(PrimaryLease)
+    return try_decode(value, PrimaryLease)

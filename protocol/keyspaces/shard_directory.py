@@ -9,11 +9,11 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from enum import IntEnum
-from typing import Annotated, TypeVar
+from typing import Annotated
 
 import msgspec
 
-from ..errors import DECODE_ERRORS
+from ..errors import try_decode
 from ..limits import MEMBERS_MAX, SHARD_REPLICAS_MAX, SHARDS_MAX
 from ..types import NodeId
 from .placement import Placement
@@ -26,7 +26,6 @@ NAME_PREFIX = b"\0named"
 PLACEMENT_PREFIX = b"\0placed"
 PURGED_PREFIX = b"\0purged"
 
-T = TypeVar("T")
 Indexes = Annotated[list[int], msgspec.Meta(max_length=SHARD_REPLICAS_MAX)]
 
 
@@ -113,17 +112,17 @@ class ShardDirectory:
 
     def apply_entry(self, key: bytes, value: bytes | None) -> None:
         """Decode a durable entry of the system keyspace. Unrelated and malformed entries are ignored."""
-        if key[:-8] == ASSIGNMENT_PREFIX and (assignment := _decode(value, Assignment)):
+        if key[:-8] == ASSIGNMENT_PREFIX and (assignment := try_decode(value, Assignment)):
             self.assignments[int.from_bytes(key[-8:], "big")] = assignment
-        elif key[:-8] == FOUNDERS_PREFIX and (founders := _decode(value, Founders)):
+        elif key[:-8] == FOUNDERS_PREFIX and (founders := try_decode(value, Founders)):
             self.founders[int.from_bytes(key[-8:], "big")] = founders
-        elif key[:-40] == HOLDINGS_PREFIX and (holdings := _decode(value, Holdings)):
+        elif key[:-40] == HOLDINGS_PREFIX and (holdings := try_decode(value, Holdings)):
             self.holdings.setdefault(int.from_bytes(key[-40:-32], "big"), {})[NodeId(key[-32:])] = holdings
-        elif key[:-8] == NAME_PREFIX and (name := _decode(value, str)):
+        elif key[:-8] == NAME_PREFIX and (name := try_decode(value, str)):
             self.names[int.from_bytes(key[-8:], "big")] = name
-        elif key[:-8] == PLACEMENT_PREFIX and (placement := _decode(value, Placement)):
+        elif key[:-8] == PLACEMENT_PREFIX and (placement := try_decode(value, Placement)):
             self.placements[int.from_bytes(key[-8:], "big")] = placement
-        elif key[:-8] == PURGED_PREFIX and _decode(value, bool):
+        elif key[:-8] == PURGED_PREFIX and try_decode(value, bool):
             self.purged.add(int.from_bytes(key[-8:], "big"))
         else:
             return
@@ -133,10 +132,3 @@ class ShardDirectory:
 def directory_key(prefix: bytes, keyspace: int, node: bytes = b"") -> bytes:
     """Return the system key of a keyspace's row with this prefix, or of one node's holdings."""
     return prefix + keyspace.to_bytes(8, "big") + node
-
-
-def _decode(value: bytes | None, row_type: type[T]) -> T | None:
-    try:
-        return msgspec.msgpack.decode(value or b"", type=row_type)
-    except DECODE_ERRORS:
-        return None

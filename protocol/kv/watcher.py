@@ -28,7 +28,7 @@ from ..keyspaces.definitions import MEMBERS_KEYSPACE
 from ..limits import SCAN_BYTES_MAX, SCAN_ITEMS_MAX, SCAN_ROWS_MAX
 from ..replica.digests import is_version_tombstone
 from ..replica.entry import PackedCollectionEntry, row_bytes
-from ..replica.store import CorruptRow, Origin
+from ..replica.store import CorruptRow, Origin, has_prefix
 from ..replica.vector_checkpoints import is_checkpoint
 from .change_feed import ChangeFeed, is_deleted_or_expired
 from .conflicts.siblings import MergedEntry, read_for_watcher
@@ -208,9 +208,7 @@ class Watcher:
         )
 
     def _has_collections(self) -> bool:
-        first_key = self.keyspace.to_bytes(8, "big")
-        full_key = next(iter(self._store.full_keys_after((MEMBERS_KEYSPACE, first_key))), None)
-        return full_key is not None and full_key[0] == MEMBERS_KEYSPACE and full_key[1].startswith(first_key)
+        return has_prefix(self._store, MEMBERS_KEYSPACE, self.keyspace.to_bytes(8, "big"))
 
     def _has_gap_in(self, keyspace: int) -> bool:
         horizon = self._replica.horizons.by_keyspace.get(keyspace)

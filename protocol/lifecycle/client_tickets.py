@@ -16,7 +16,7 @@ from ..antientropy.write_readiness import Readiness
 from ..clock import timestamp_ms
 from ..core.rows import Entry
 from ..core.turn import Turn
-from ..errors import DECODE_ERRORS
+from ..errors import try_decode
 from ..identity.tickets import ClientTicketRow
 from ..keyspaces.definitions import INTERNAL_KEY_PREFIX, SYSTEM_KEYSPACE
 from ..membership.admission.revocation import Revocations
@@ -27,8 +27,6 @@ from ..types import NodeId, Validity
 KEY_PREFIX = INTERNAL_KEY_PREFIX + b"ticket"
 ID_BYTES = 8
 EXPIRY_BYTES = 6
-
-_row_decoder = msgspec.msgpack.Decoder(ClientTicketRow)
 
 
 class ClientTickets:
@@ -124,7 +122,4 @@ class ClientTickets:
 
 
 def _decode(entry: Entry) -> ClientTicketRow | None:
-    try:
-        return _row_decoder.decode(entry.value or b"")
-    except DECODE_ERRORS:
-        return None
+    return try_decode(entry.value, ClientTicketRow)

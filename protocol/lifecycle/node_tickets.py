@@ -19,7 +19,7 @@ import msgspec
 from ..clock import timestamp_ms
 from ..core.rows import Entry, RecordRow
 from ..core.turn import Turn
-from ..errors import DECODE_ERRORS
+from ..errors import try_decode
 from ..identity.tickets import (
     Bytes8,
     Bytes32,
@@ -57,9 +57,6 @@ class Terms(msgspec.Struct, frozen=True, array_like=True):
 class SignedTerms(msgspec.Struct, frozen=True, array_like=True):
     terms: Terms
     signature: bytes
-
-
-_decoder = msgspec.msgpack.Decoder(SignedTerms)
 
 
 class NodeTickets:
@@ -171,10 +168,6 @@ class NodeTickets:
 
 
 def _decode(entry: Entry | None) -> SignedTerms | None:
-    if entry is None or entry.value is None:
-        return None
-    try:
-        signed = _decoder.decode(entry.value)
-    except DECODE_ERRORS:
+    if entry is None or (signed := try_decode(entry.value, SignedTerms)) is None:
         return None
     return signed if entry.key == TICKET_PREFIX + signed.terms.ticket_id else None

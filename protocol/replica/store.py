@@ -261,6 +261,12 @@ The check is frequent and only advisory, so a sample suffices.
 """
 
 
+def has_prefix(store: Store, keyspace: int, prefix: bytes) -> bool:
+    """Return whether a keyspace has an entry, even a tombstone, whose key begins with `prefix`."""
+    first = next(iter(store.full_keys_after((keyspace, prefix))), None)
+    return first is not None and first[0] == keyspace and first[1].startswith(prefix)
+
+
 def holds_keys(store: Store, keyspace: int) -> bool:
     """Return whether any of the first `KEYS_SAMPLED_MAX` entries of a keyspace has a client's value."""
     first = first_present(store, keyspace, 0, KEYS_SAMPLED_MAX)

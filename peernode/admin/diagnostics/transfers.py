@@ -23,7 +23,7 @@ from peernode.protocol.wire.fields import COUNTER_MAX
 from ...api.api import Api, FeatureState
 from ...features.blobs.service import blob_service
 from ...limits import TRANSFER_SURVEY_BLOBS_MAX, TRANSFER_SURVEY_S, TRANSFER_SURVEYS_MAX
-from ...net.bulk_connection import BulkError
+from ...net.bulk_connection import BulkError, decode_body
 from ...runtime.runtime import Runtime
 
 REQUEST_KIND = "transfers"
@@ -102,10 +102,7 @@ def answer_surveys(runtime: Runtime) -> None:
 
 
 async def _answer(runtime: Runtime, _: NodeId, body: bytes) -> bytes:
-    try:
-        query = msgspec.msgpack.decode(body, type=TransferQuery)
-    except DECODE_ERRORS as error:
-        raise BulkError(f"the request is malformed: {error}") from None
+    query = decode_body(body, TransferQuery)
     blobs = [(keyspace, ref) for keyspace, packed in query.blobs if (ref := reference_in(packed)) is not None]
     if len(blobs) < len(query.blobs):
         raise BulkError("the request has an invalid blob reference")

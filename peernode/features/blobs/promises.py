@@ -24,10 +24,10 @@ from peernode.protocol.features.blobs.messages import KeepBlob, KeepResponse, Pr
 from peernode.protocol.limits import BLOB_BATCH_MAX, BLOB_RESUME_S
 from peernode.protocol.types import NodeId
 
-from ...net.bulk_connection import BulkError
+from ...net.bulk_connection import BulkError, decode_body
 from ...runtime.time_and_random import sleep_aligned
 from .chunk_holds import Promise
-from .context import BlobContext, batches, decode
+from .context import BlobContext, batches
 from .fetcher import Fetcher
 from .limits import BLOB_KEEP_WAIT_S, BLOB_POLL_S, BLOB_PROMISES_MAX, BLOB_UPLOADS_MAX
 from .types import BlobError
@@ -133,7 +133,7 @@ class Promises:
         if writer not in rules.data_peers() and not context.owner.node.is_linked(writer):
             return promises if rules.is_caught_up_with_all else []
         request = Settle(keyspace, [promise.ref.packed for promise in promises])
-        response = decode(await context.link_and_ask(writer, request), SettleResponse)
+        response = decode_body(await context.link_and_ask(writer, request), SettleResponse)
         finished = set(response.finished)
         with trio.move_on_after(BLOB_RESUME_S):  # a writer that crashed may have lost what it had staged
             while finished and not rules.covers(response.heads):  # noqa: ASYNC110 (cheaper than waking per commit)

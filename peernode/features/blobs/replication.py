@@ -11,8 +11,8 @@ from peernode.protocol.core.blob_format import BlobRef, Chunk
 from peernode.protocol.features.blobs.messages import BlobRequest, KeepBlob, KeepResponse, Prefetch
 from peernode.protocol.types import NodeId
 
-from ...net.bulk_connection import BulkError
-from .context import BlobContext, decode
+from ...net.bulk_connection import BulkError, decode_body
+from .context import BlobContext
 from .limits import BLOB_PREFETCH_CHUNKS, BLOB_SPARE_HOLDERS
 from .types import BlobError, Replication, unavailable
 
@@ -115,7 +115,7 @@ class Replicator:
             while not (self._is_closed or holder.has_promised):
                 if self._ref is not None:
                     body = await self._ask(node, KeepBlob(self._keyspace, self._upload, self._ref.packed))
-                    response = decode(body, KeepResponse)
+                    response = decode_body(body, KeepResponse)
                     holder.has_promised = response.is_complete
                     holder.bytes_held = max(holder.bytes_held, response.bytes_held)
                 elif batch := self._stored[offered : offered + BLOB_PREFETCH_CHUNKS]:

@@ -18,7 +18,7 @@ from typing import Annotated, NamedTuple, TypeVar
 import msgspec
 import trio
 
-from peernode.protocol.errors import DECODE_ERRORS, CloseReason, ProtocolViolation
+from peernode.protocol.errors import CloseReason, ProtocolViolation, rejecting_malformed
 from peernode.protocol.features.leaves.link import PAYLOAD_BYTES_MAX, LeafCloseReason
 from peernode.protocol.network_profile import LEAF_PING_S, LEAF_SILENT_PINGS, Network
 from peernode.protocol.types import LinkId, NodeId
@@ -262,7 +262,5 @@ class LeafLink:
 
 def decode(content: bytes, message_type: type[T]) -> T:
     """Decode a message from the other end of a leaf link. Raises `ProtocolViolation`."""
-    try:
+    with rejecting_malformed("a malformed message"):
         return msgspec.msgpack.decode(content, type=message_type)
-    except DECODE_ERRORS as error:
-        raise ProtocolViolation(CloseReason.MALFORMED, f"a malformed message: {error}") from None

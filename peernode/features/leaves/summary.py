@@ -14,7 +14,7 @@ from typing import Any, Literal
 import msgspec
 
 from peernode.protocol.access.rights import RESERVED_TOPICS
-from peernode.protocol.errors import DECODE_ERRORS
+from peernode.protocol.errors import try_decode
 from peernode.protocol.features.leaves.link import SUMMARY_BYTES_MAX
 from peernode.protocol.invalidation import Glob
 
@@ -236,10 +236,7 @@ def encode_summary(summary: Summary) -> bytes:
 
 def decode_summary(encoded: bytes) -> Summary | None:
     """Decode a leaf's status report, or return None if it is malformed."""
-    try:
-        return msgspec.msgpack.decode(encoded, type=Summary)
-    except DECODE_ERRORS:
-        return None
+    return try_decode(encoded, Summary)
 
 
 def bridge_reports(api: Api) -> Iterator[tuple[str, Report]]:

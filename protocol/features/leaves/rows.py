@@ -18,7 +18,7 @@ from ...kv.conflicts.siblings import KeyVersions, version_prefix
 from ...kv.counters.layout import counter_prefix
 from ...kv.user_key_mapping import user_entry_of
 from ...replica.entry import client_order
-from ...replica.store import CorruptRow, Origin, Store, is_plain_tombstone
+from ...replica.store import CorruptRow, Origin, Store, has_prefix, is_plain_tombstone
 from ...types import FullKey
 from .messages import Position, Row, encode
 from .ranges import is_local_key
@@ -146,8 +146,7 @@ def compared_rows(
 
 def _has_any(store: Store, hidden_keyspace: int, keyspace: int) -> bool:
     prefix = b"" if hidden_keyspace == COUNTERS_KEYSPACE else keyspace.to_bytes(8, "big")
-    first = next(iter(store.full_keys_after((hidden_keyspace, prefix))), None)
-    return first is not None and first[0] == hidden_keyspace and first[1].startswith(prefix)
+    return has_prefix(store, hidden_keyspace, prefix)
 
 
 def for_leaf(entry: Entry) -> Entry:

@@ -210,7 +210,7 @@ class WriteRouter:
         elif routed.transfers_lease and self._failover.is_primary_lost(
             turn, keyspaces[0], leases[keyspaces[0]]
         ):
-            self._transfer_lease(turn, routed, keyspaces[0])
+            self._transfer_lease(turn, routed)
         elif routed.assigned_to != node:
             self._forward(turn, routed, node)
 
@@ -247,9 +247,9 @@ class WriteRouter:
         """
         deadline_s = self._draining.setdefault(keyspace, turn.now.mono_s + DRAIN_S)
         if not self._running.get(keyspace) or turn.now.mono_s >= deadline_s:
-            self._transfer_lease(turn, routed, keyspace)
+            self._transfer_lease(turn, routed)
 
-    def _transfer_lease(self, turn: Turn, routed: RoutedWrite, keyspace: int) -> None:
+    def _transfer_lease(self, turn: Turn, routed: RoutedWrite) -> None:
         self._transactions.commit.outcome_delivery.flush_delayed()  # committed writes may still lock the lease
 
         def done(turn: Turn, outcome: Outcome) -> None:

@@ -29,7 +29,7 @@ from typing import Annotated
 import msgspec
 
 from ...core.rows import Entry
-from ...errors import DECODE_ERRORS, RequestError
+from ...errors import DECODE_ERRORS, RequestError, try_decode
 from ...expiry_encoding import is_versioned_expiry
 from ...keyspaces.definitions import SIBLINGS_KEYSPACE
 from ...keyspaces.policies import POLICIES
@@ -253,9 +253,6 @@ class _VersionRow(msgspec.Struct, frozen=True, array_like=True):
     original: Dot | None = None
 
 
-_row_decoder = msgspec.msgpack.Decoder(_VersionRow)
-
-
 def encode(
     policy_tag: int,
     key: bytes,
@@ -317,11 +314,8 @@ def user_entry_of_version(row: Entry) -> Entry | None:
 def _decode_body(row: Entry) -> _VersionRow | None:
     if row.value is None or len(row.key) <= ROW_PREFIX_BYTES:
         return None
-    try:
-        body = _row_decoder.decode(row.value)
-    except DECODE_ERRORS:
-        return None
-    return body if is_versioned_expiry(body.policy_tag) else None
+    body = try_decode(row.value, _VersionRow)
+    return body if body is not None and is_versioned_expiry(body.policy_tag) else None
 
 
 def version_prefix(full_key: FullKey) -> bytes:

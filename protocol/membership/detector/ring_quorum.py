@@ -212,7 +212,7 @@ class RingDetector(QuorumDetector):
                 return True
         evidence = self._reporters(me, run, incarnation).values()
         reporters = sum(kind is not Evidence.STALLED for kind in evidence)
-        return reporters >= 2 and reporters >= len(self._live_observers(me)) // 2
+        return reporters >= 2 and reporters >= len(self._overlay.observers_of(me)) // 2
 
     def closed_by_others(self, now_s: float) -> list[Member]:
         members = self._overlay.subjects(self._table.members)
@@ -380,7 +380,9 @@ class RingDetector(QuorumDetector):
             return EMPTY_VIEW
         reports = {o: HeartbeatReport(member.node, member.run, kind, False) for o, kind in reporters.items()}
         return ObserverView(
-            self._live_observers(member.node), dict.fromkeys(reporters, EMPTY_REPORT), {member.node: reports}
+            self._overlay.observers_of(member.node),
+            dict.fromkeys(reporters, EMPTY_REPORT),
+            {member.node: reports},
         )
 
     def _reporters_of(self, member: Member) -> dict[NodeId, Evidence]:
@@ -405,10 +407,6 @@ class RingDetector(QuorumDetector):
         """Return whether an observer's latest reports are from its current run. A restart invalidates them."""
         member = self._table.members.get(observer)
         return member is not None and self._table.report_sets[observer].run == member.run
-
-    def _live_observers(self, subject: NodeId) -> frozenset[NodeId]:
-        """Return a member's observers: its nearest ring neighbors that are not themselves reported as failed."""
-        return self._overlay.observers_of(subject)
 
     def _is_gone(self, node: NodeId) -> bool:
         member = self._table.members.get(node)

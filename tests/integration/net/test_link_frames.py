@@ -29,7 +29,7 @@ class Wire:
     """Two ends of a link. The test moves the bytes of each write, which the sockets otherwise do."""
 
     def __init__(self, *, is_compressed=True):
-        options = {"is_compressed": is_compressed, "cuts_frames": True}
+        options = {"is_compressed": is_compressed}
         self.near, self.far = (
             Link(1, b"", None, FrameDecoder(), [], TrafficCounters(), None, **options) for _ in "ab"
         )

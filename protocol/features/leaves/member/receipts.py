@@ -16,12 +16,10 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
-import msgspec
-
 from ....clock import timestamp_ms
 from ....core.rows import Entry
 from ....core.turn import Turn
-from ....errors import DECODE_ERRORS
+from ....errors import try_decode
 from ....keyspaces.definitions import SYSTEM_KEYSPACE
 from ....replica.messages import as_heads, as_vector
 from ....replica.store import Origin
@@ -171,7 +169,4 @@ def _uploaded_ms(entry: Entry) -> int:
 
 
 def _decode(entry: Entry | None) -> Receipt:
-    try:
-        return msgspec.msgpack.decode((entry and entry.value) or b"", type=Receipt)
-    except DECODE_ERRORS:
-        return Receipt({}, [])
+    return try_decode(entry.value if entry else None, Receipt) or Receipt({}, [])

@@ -14,7 +14,6 @@ from itertools import filterfalse
 from math import exp, inf
 from typing import NamedTuple
 
-import msgspec
 from msgspec.structs import replace
 
 from ....collections.layout import is_header
@@ -22,7 +21,7 @@ from ....core.blob_format import BLOB_BYTES_MAX
 from ....core.disk import LOW_SPACE_DIVISOR
 from ....core.rows import Entry
 from ....core.turn import Turn
-from ....errors import DECODE_ERRORS
+from ....errors import try_decode
 from ....keyspaces.definitions import COUNTERS_KEYSPACE, SIBLINGS_KEYSPACE, SYSTEM_KEYSPACE
 from ....kv.conflicts import siblings
 from ....kv.conflicts.version_rows import newest_rows
@@ -256,11 +255,8 @@ class Space:
 
     def _account(self, user: str, now: Instant) -> Account:
         entry, day = self._replica.newest((SYSTEM_KEYSPACE, ACCOUNT_PREFIX + user.encode())), self._today(now)
-        try:
-            account = msgspec.msgpack.decode((entry and entry.value) or b"", type=Account)
-        except DECODE_ERRORS:
-            return Account(day)
-        return account if account.day == day else Account(day)
+        account = try_decode(entry.value if entry else None, Account)
+        return account if account is not None and account.day == day else Account(day)
 
     def _write(self, turn: Turn, user: str, account: Account) -> None:
         self._replica.put(turn, (SYSTEM_KEYSPACE, ACCOUNT_PREFIX + user.encode()), encode(account), 0)
