@@ -24,6 +24,8 @@ class RunOptions:
     votes: bool = True
     no_relay: bool = False
     no_compression: bool = False
+    conditions: dict[str, str] = field(default_factory=dict)
+    """The mode for the conditional requests of each keyspace. That of the empty name applies to all others."""
     network: str = "lan"
     dead_after_ms: int | None = None
     """The longest outage of this node that is not a death, or None for that of `network`."""

@@ -227,6 +227,8 @@ class SetExpiry(Input, frozen=True, gc=False):
     keyspace: str
     key: bytes
     expires_ms: int
+    floor: int = 0
+    """A value that ranks at or below this timestamp is written again instead (see `View.floor`)."""
 
 
 class WriteMembers(Input, frozen=True):
@@ -286,6 +288,8 @@ class Increment(Input, frozen=True):
     by: int = 1
     ttl_ms: int | None = None
     existing_below: int = 0
+    floor: int = 0
+    """A new counter must rank above this timestamp (see `View.floor`)."""
 
 
 class PutMany(Input, frozen=True):
@@ -508,6 +512,8 @@ class WaitForReplicas(Input, frozen=True):
     ref: object
     acks: int
     wait_ms: int
+    decided: Head | None = None
+    """The last write that the decider has made for the client. The members must hold that too."""
 
 
 class WaitForHeads(Input, frozen=True):

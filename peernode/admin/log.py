@@ -4,11 +4,11 @@ from __future__ import annotations
 
 from itertools import islice
 
+from ..activity_reports import LogLine, LogPage
 from ..api.api import Api, escape_non_utf8
 from ..api.report_requests import LineCount
 from ..api.rpc_types import Params, Responder
 from ..limits import LOG_PAGE_CHARS_MAX
-from ..responses import LogLine, LogPage
 
 
 class NodeLog(Params, frozen=True):

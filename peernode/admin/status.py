@@ -21,6 +21,7 @@ from ..system import python_build
 from ..system.memory import resident_bytes
 from ..version import VERSION
 from .claims.methods import CLAIMS
+from .diagnostics.conditions import conditions_status
 from .diagnostics.health import health_findings
 from .diagnostics.witness_fault_tolerance import describe_fault_tolerance
 from .key_counts import user_key_count
@@ -98,6 +99,8 @@ def status(api: Api, _: NoParams, respond: Responder[Status]) -> None:
     }
     if uplink := claims.uplink_status():
         response["leaf"] = uplink
+    else:
+        response["conditions"] = conditions_status(api)
     respond(response)
 
 

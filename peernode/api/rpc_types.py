@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from typing import Annotated, Protocol, TypedDict, TypeVar
+from typing import Annotated, Literal, Protocol, TypedDict, TypeVar
 
 import msgspec
 
@@ -22,6 +22,9 @@ builds the result, which is called once the client's send buffer has space.
 Seeds = Annotated[tuple[str, ...], msgspec.Meta(max_length=256)]
 """The addresses of members. This is several times as many as a node dials."""
 
+
+Decide = Literal["cluster", "available", "local"] | None
+"""Who decides a condition: "cluster" stands for this node's `--conditions`, and the others for a weaker mode."""
 
 Needs = Sequence[Permission] | None
 """The permissions that a request needs, or None if no grant allows it."""

@@ -28,6 +28,7 @@ from collections.abc import Collection, Iterable, Mapping
 from typing import Any, NamedTuple
 
 from ..client import Client, Conflict, NotAllowed, NotFound, PeernodeError
+from ..client.calls.requests import local_decision
 from ..responses import DeletesKept
 from .cluster_clock import ClusterClock
 from .replica_freshness import CATCHING_UP, has_all_writes, is_behind, is_half_synced, require_caught_up
@@ -322,8 +323,9 @@ class ForgottenDeletes:
             return gone
         if not self._write_horizon(max((version.stored_ms for version in current.values()), default=0)):
             return []
+        shared = {"keyspace": self._keyspace, "decide": local_decision(self._node.info())}
         responses = self._node.call_many(
-            ("kv.delete", {"key": key, "keyspace": self._keyspace, "if_version": version.context})
+            ("kv.delete", {**shared, "key": key, "if_version": version.context})
             for key, version in current.items()
         )
         for key, response in zip(current, responses, strict=True):

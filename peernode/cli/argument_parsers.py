@@ -112,6 +112,18 @@ def databases(context: click.Context, parameter: click.Parameter, values: tuple[
     return keyspaces
 
 
+def conditions(context: click.Context, parameter: click.Parameter, values: tuple[str, ...]) -> dict[str, str]:
+    """Parse [KEYSPACE=]MODE arguments into a map from keyspace to mode. The empty name stands for all others."""
+    modes = {}
+    for value in map(to_nfc, values):
+        keyspace, _, mode = value.rpartition("=")
+        modes[keyspace.strip()] = mode = mode.strip().lower()
+        if mode not in ("strict", "available", "local"):
+            text = f"{value!r}: expected strict, available or local, optionally after KEYSPACE="
+            raise click.BadParameter(text, context, parameter)
+    return modes
+
+
 def node(context: click.Context, parameter: click.Parameter, value: str | None) -> str | None:
     """Normalize a node name or cluster name, which includes converting it to lower case."""
     return None if value is None else normalize_pasted(value).lower()

@@ -221,6 +221,7 @@ async def run(options: RunOptions, environment: Environment) -> bool:
             tags=tags,
             votes=options.votes,
             relays=not options.no_relay,
+            conditions=options.conditions,
             compresses=not options.no_compression,
             is_witness=only_votes,
             faults=faults,

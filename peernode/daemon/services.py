@@ -12,6 +12,7 @@ from ..admin.diagnostics import advisories, member_reports, report_responder, si
 from ..api.api import Api
 from ..api.data import ttl_cache_methods, watch
 from ..features.access import startup as access
+from ..features.conditions import service as conditions
 from ..features.events import methods as event
 from ..features.locks import lease_tracking as lock_lease_tracking
 from ..features.sharding import routing as sharding
@@ -34,6 +35,7 @@ READ_ONLY_SERVICES: tuple[Service, ...] = (
 
 SERVICES: tuple[Service, ...] = (
     *READ_ONLY_SERVICES,
+    conditions.start,
     token_pruning.start,
     report_responder.start,
     member_reports.start,

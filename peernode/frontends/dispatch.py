@@ -23,6 +23,8 @@ from ..api.session_tokens import with_session
 from ..api.subscriptions import NotificationSink
 from ..features.access.admin_calls import audited, is_administrative
 from ..features.access.user_requests import responder_for, with_private_request_id
+from ..features.conditional_params import ConditionalParams
+from ..features.conditions.methods import with_decider
 from ..features.sharding.methods import with_shards
 from ..features.watch_names import following_name
 from ..limits import ECHOED_CHARS_MAX, MESSAGE_BYTES_MAX, UNNORMALIZED_CHARS_MAX
@@ -60,6 +62,9 @@ def load_method(name: str) -> MethodHandler:
     )
     if spec.token_param is not None and not sink:
         function = ignoring_sink(function)
+    params_type = attrgetter(params)(module)
+    if issubclass(params_type, ConditionalParams):
+        function = with_decider(name, function)
     handler = (
         function
         if spec.token_param is None
@@ -69,7 +74,7 @@ def load_method(name: str) -> MethodHandler:
     )
     if name == "kv.watch":
         handler = following_name(handler)
-    return MethodHandler(attrgetter(params)(module), handler, bool(sink) or spec.token_param is not None)
+    return MethodHandler(params_type, handler, bool(sink) or spec.token_param is not None)
 
 
 def ignoring_sink(function: Callable[..., None]) -> Callable[..., None]:

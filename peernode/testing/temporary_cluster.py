@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import inspect
 import time
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Sequence
 from functools import partial
 from itertools import permutations
 from pathlib import Path
@@ -35,19 +35,27 @@ LOG_TAIL_BYTES = 10_000
 class TemporaryCluster(SelfClosing):
     """The nodes n1 to n`count`, which listen on 127.0.0.1 and keep their data in a temporary directory.
 
-    They end with `close`, or with this process. `redis` and `http` open those ports. A node keeps its addresses
+    They end with `close`, or with this process. `redis` and `http` open those ports, and `conditions`
+    has one or more values of `run --conditions`. A node keeps its addresses
     through `restart` and `reset`. Methods raise `PeernodeError`. The pytest fixtures pass a `keeper` that outlives
     the cluster, so that the next one starts quickly and has the same addresses.
     """
 
     def __init__(
-        self, count: int = 3, *, redis: bool = False, http: bool = False, keeper: Keeper | None = None
+        self,
+        count: int = 3,
+        *,
+        redis: bool = False,
+        http: bool = False,
+        conditions: str | Sequence[str] = (),
+        keeper: Keeper | None = None,
     ) -> None:
         if count < 1:
             raise ClusterError(f"a cluster needs at least one node, not {count}", code="invalid")
         self.names = tuple(f"n{number}" for number in range(1, count + 1))
         """The names of the nodes."""
         self._redis, self._http = redis, http
+        self._conditions = [conditions] if isinstance(conditions, str) else conditions
         self._keeper, self._owns_keeper = keeper or Keeper(), keeper is None
         self._sandbox: LocalCluster | None = LocalCluster(
             CLUSTER, home=self._keeper.home, launcher=self._keeper
@@ -78,7 +86,7 @@ class TemporaryCluster(SelfClosing):
         cluster = self._cluster
         self._keeper.clear()
         self._keeper.open()
-        cluster.up(len(self.names), redis=self._redis, http=self._http)
+        cluster.up(len(self.names), redis=self._redis, http=self._http, conditions=self._conditions)
 
     # Access
 

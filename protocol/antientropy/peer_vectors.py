@@ -40,9 +40,12 @@ class PeerVectors(dict[NodeId, dict[Origin, int]]):
         """Return the sequence number up to which a peer has announced that it holds an origin's entries."""
         return self._checkpoints.head_in(self.get(node, {}), origin)
 
-    def count_holders(self, origin: Origin, head: int) -> int:
-        """Return how many peers have announced that they hold all entries of `origin` up to `head`."""
-        return sum(1 for node in self if self.head(node, origin) >= head)
+    def count_holders(self, origin: Origin, head: int, also: Head | None = None) -> int:
+        """Return how many peers have announced that they hold all entries of `origin` up to `head`, and `also`."""
+        holders = [node for node in self if self.head(node, origin) >= head]
+        if also is None:
+            return len(holders)
+        return sum(self.head(node, (NodeId(also[0]), also[1])) >= also[2] for node in holders)
 
     def peers_lacking(self, origin: Origin, head: int) -> list[NodeId]:
         """Return the linked peers, except witnesses, that have not announced all entries of `origin` up to `head`."""

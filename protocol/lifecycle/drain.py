@@ -1,5 +1,5 @@
-"""Graceful leave: answers the transactions that have begun, waits until the disk and all linked peers have this
-node's writes, and then announces the leave.
+"""Graceful leave: answers the transactions that have begun, gives up any role in deciding conditions, waits until
+the disk and all linked peers have this node's writes, and then announces the leave.
 
 membership/leave_acks.py then waits for the announcement to be acknowledged.
 """
@@ -38,6 +38,13 @@ class DrainParticipant(Protocol):
     def is_drained(self) -> bool: ...
 
 
+class RoleHolder(Protocol):
+    """A component with a role that another member should take over before the node leaves."""
+
+    def begin_drain(self) -> None: ...
+    def is_drained(self, turn: Turn) -> bool: ...
+
+
 class Drain(Component):
     """Delays a graceful leave until linked peers have this node's writes, or until a timeout."""
 
@@ -48,12 +55,15 @@ class Drain(Component):
         membership: Membership,
         participant: DrainParticipant,
         transactions: DrainParticipant,
+        conditions: RoleHolder,
     ) -> None:
         self._replica = replica
         self._sync = sync
         self._membership = membership
         self._written_at_start = (replica.origin, replica.versions.own_head)
-        self._participant, self._transactions = participant, transactions
+        self._participant = participant
+        self._transactions = transactions
+        self._conditions = conditions
         self._answered_seq: int | None = None
         """This node's last sequence number, durable or not, when it had answered its last transaction."""
         self._leave: Leave | None = None
@@ -76,6 +86,7 @@ class Drain(Component):
             self._until_s = turn.now.mono_s + COMMITS_DRAIN_S
             self._transactions.begin_drain()
             self._participant.begin_drain()
+            self._conditions.begin_drain()
 
     def leave_if_drained(self, turn: Turn) -> None:
         """Announce a pending leave once all linked peers have this node's writes, or the drain has timed out."""
@@ -86,7 +97,10 @@ class Drain(Component):
             return
         staged_seq = self._replica.versions.staged_head(self._replica.origin)
         if self._answered_seq is None:
-            if not self._transactions.is_drained and turn.now.mono_s < self._until_s:
+            is_drained = (
+                not self._leave.drain_timeout_s or self._conditions.is_drained(turn)
+            ) and self._transactions.is_drained
+            if not is_drained and turn.now.mono_s < self._until_s:
                 return
             self._answered_seq = staged_seq
             self._until_s = turn.now.mono_s + self._leave.drain_timeout_s

@@ -185,6 +185,14 @@ class Roster(Component):
             if entry.removed_s is None and node not in self._table.members
         }
 
+    def expects(self, node: NodeId) -> bool:
+        """Return whether another member is on the roster: it is running, or is expected to return."""
+        if node in self._membership.dialer.banned or self._revocations.find(node) is not None:
+            return False
+        member = self._table.find(node)
+        entry = self._entries.get(node) if member is None else self._entry_of(member, False)
+        return entry is not None and entry.removed_s is None
+
     def peer_count(self) -> int:
         """Return how many other members are expected to run or to return, including those that have just joined."""
         new = self._table.members.keys() - self._entries.keys() - self._membership.dialer.banned.keys()

@@ -17,6 +17,7 @@ from peernode.protocol.access.rows import AccessRow
 from peernode.protocol.antientropy.snapshot.blocks import BlockRequest
 from peernode.protocol.antientropy.snapshot.transfer import BlockFetched
 from peernode.protocol.collections.layout import CollectionKind
+from peernode.protocol.config import ConditionMode
 from peernode.protocol.core.disk import DiskState
 from peernode.protocol.core.effects import DialOutcome, Effect, Reply
 from peernode.protocol.core.rows import Entry
@@ -24,6 +25,7 @@ from peernode.protocol.errors import CloseReason
 from peernode.protocol.features.blobs.rules import NeedLinks
 from peernode.protocol.features.claims.overrides import AcknowledgeDamage
 from peernode.protocol.features.claims.survey import SurveyStores
+from peernode.protocol.features.conditions.inputs import ConditionExecuted, Decide
 from peernode.protocol.features.events.bus import Publish, PublishLocal, Unsubscribe
 from peernode.protocol.features.events.deliveries import SendBid
 from peernode.protocol.features.events.messages import Answer, PermitRequest
@@ -275,6 +277,8 @@ INPUTS: dict[type[Input], st.SearchStrategy[Input]] = {
     RouteRequest: st.builds(
         RouteRequest, ref, shards, some_keys, st.booleans(), st.booleans(), st.booleans()
     ),
+    Decide: st.builds(Decide, ref, some_keys, st.sampled_from(ConditionMode), st.booleans()),
+    ConditionExecuted: st.builds(ConditionExecuted, st.integers(0, 3), ref | some_keys),
     RequestServed: st.builds(RequestServed, st.integers(0, 3), ref | some_keys),
     ShardInput: st.builds(ShardInput, shards, st.builds(Put, ref, st.just("big"), some_keys, some_keys)),
     Rebalance: st.builds(Rebalance, ref, st.just(UNKNOWN_SHARDED), st.booleans()),

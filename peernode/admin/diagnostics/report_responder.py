@@ -17,13 +17,14 @@ import msgspec
 
 from peernode.protocol.types import node_text
 
+from ...activity_reports import MetricsReport
 from ...api.api import Api
 from ...api.report_requests import ReportRequest, decode_request
 from ...api.reported_findings import kind_of
 from ...api.subscriptions import NotificationSink
 from ...features.events import methods as event
 from ...method_table import REPORT_TOPIC
-from ...responses import MetricsReport, NodeFinding
+from ...responses import NodeFinding
 from ...version import VERSION
 from ..key_counts import shard_counts, user_key_count
 from ..log import read_log_page

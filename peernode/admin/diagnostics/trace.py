@@ -12,10 +12,10 @@ from peernode.protocol.errors import RequestError
 from peernode.protocol.keyspaces.definitions import COUNTERS_KEYSPACE, MEMBERS_KEYSPACE
 from peernode.protocol.kv.counters.layout import counter_prefix, increment_key
 
+from ...activity_reports import KeyTrace, TraceStep, Write, WriteKind
 from ...api.api import Api
 from ...api.display_names import name_of, version_of
 from ...limits import TRACE_RECORDS_MAX
-from ...responses import KeyTrace, TraceStep, Write, WriteKind
 from ...runtime.write_trace import TraceRecord
 
 

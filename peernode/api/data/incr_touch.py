@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import Annotated, TypedDict
+from typing import Annotated, NotRequired, TypedDict
 
 import msgspec
 
@@ -14,18 +14,19 @@ from peernode.protocol.outcomes import CountResult, KeyAbsent, Written
 from peernode.protocol.replica.entry import version_text
 
 from ..api import Api
-from ..rpc_types import Params, Responder
+from ..rpc_types import Decide, Params, Responder
 from ..session_tokens import with_read_repair
 from ..writes import dispatch_write, value_naming_blob
 from .kv import PutResponse, not_found
 
 
-class KvIncr(Params, frozen=True):
+class KvIncr(Params, frozen=True, omit_defaults=True):
     key: bytes
     by: Annotated[int, msgspec.Meta(ge=-COUNTER_VALUE_MAX, le=COUNTER_VALUE_MAX)] = 1
     keyspace: str = DEFAULT_KEYSPACE
     after: str | None = None
     ttl_ms: int | None = None
+    decide: Decide = None
 
 
 class KvTouch(Params, frozen=True):
@@ -37,6 +38,7 @@ class KvTouch(Params, frozen=True):
 
 class IncrResponse(TypedDict):
     value: int
+    decided: NotRequired[str]
 
 
 def touch(api: Api, params: KvTouch, respond: Responder[PutResponse]) -> None:
@@ -58,4 +60,5 @@ def incr(api: Api, params: KvIncr, respond: Responder[IncrResponse]) -> None:
     def on_outcome(outcome: Outcome) -> None:
         respond({"value": outcome.number} if isinstance(outcome, CountResult) else outcome)
 
-    api.dispatch(Increment(on_outcome, params.keyspace, params.key, params.by, params.ttl_ms))
+    floor = api.node.conditions.floor if params.decide and not api.store.is_shard else 0
+    api.dispatch(Increment(on_outcome, params.keyspace, params.key, params.by, params.ttl_ms, floor=floor))

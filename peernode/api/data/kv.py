@@ -39,7 +39,7 @@ from peernode.protocol.replica.entry import row_bytes, version_text
 
 from ..api import Api
 from ..display_names import name_of, version_of
-from ..rpc_types import GetResponse, LagFields, Params, Responder, T
+from ..rpc_types import Decide, GetResponse, LagFields, Params, Responder, T
 from ..session_tokens import with_read_repair
 from ..staleness import NO_LAG, defer_until_measured, get_fresh, lag_within, local_lag, with_lag
 from ..subscriptions import NotificationSink
@@ -52,7 +52,7 @@ Acks = Annotated[int, msgspec.Meta(ge=0, le=4096)]
 Milliseconds = Annotated[int, msgspec.Meta(ge=1)]
 
 
-class KvPut(Params, frozen=True, rename={"lives": "while"}):
+class KvPut(Params, frozen=True, omit_defaults=True, rename={"lives": "while"}):
     """Parameters of `kv.put`.
 
     The parameter `while` (field `lives`) makes the key ephemeral, which excludes a TTL:
@@ -76,6 +76,7 @@ class KvPut(Params, frozen=True, rename={"lives": "while"}):
     lives: Literal["node", "connection"] | None = None
     silence_ms: Annotated[int, msgspec.Meta(ge=1, le=SILENCE_S_MAX * 1000)] | None = None
     context: str | None = None
+    decide: Decide = None
 
 
 class KvGet(Params, frozen=True):
@@ -88,7 +89,7 @@ class KvGet(Params, frozen=True):
     sibling: str | None = None
 
 
-class KvDelete(Params, frozen=True):
+class KvDelete(Params, frozen=True, omit_defaults=True):
     key: bytes
     keyspace: str = DEFAULT_KEYSPACE
     if_version: str | None = None
@@ -96,6 +97,7 @@ class KvDelete(Params, frozen=True):
     acks_wait_ms: Milliseconds = ACKS_WAIT_MS
     request_id: bytes | None = None
     after: str | None = None
+    decide: Decide = None
 
 
 class MputItem(Params, frozen=True):
@@ -105,7 +107,7 @@ class MputItem(Params, frozen=True):
     context: str | None = None
 
 
-class KvMput(Params, frozen=True):
+class KvMput(Params, frozen=True, omit_defaults=True):
     items: Annotated[list[MputItem], msgspec.Meta(min_length=1, max_length=BATCH_ITEMS_MAX)]
     keyspace: str = DEFAULT_KEYSPACE
     acks: Acks = 0
@@ -113,6 +115,7 @@ class KvMput(Params, frozen=True):
     request_id: bytes | None = None
     after: str | None = None
     if_absent: bool = False
+    decide: Decide = None
 
 
 class KvMget(Params, frozen=True):
@@ -133,8 +136,8 @@ class TokenResponse(TypedDict):
 class PutResponse(TypedDict):
     """Response to `kv.put` and `kv.touch`.
 
-    `decided` is "local" if this node alone checked the write's condition. Another node may then have accepted a
-    conflicting write.
+    In a keyspace without voters, `decided` says who has checked the write's condition. After "local", another node
+    may have accepted a conflicting write.
     """
 
     version: str
@@ -143,11 +146,13 @@ class PutResponse(TypedDict):
 
 class MputResponse(TypedDict):
     versions: list[str]
+    decided: NotRequired[str]
 
 
 class DeleteResponse(TypedDict):
     deleted: bool
     version: NotRequired[str]
+    decided: NotRequired[str]
 
 
 class ListedKey(TypedDict):
@@ -223,9 +228,7 @@ def put(
 
 def finish_put(api: Api, params: KvPut, respond: Responder[PutResponse], outcome: Outcome) -> None:
     if isinstance(outcome, Written):
-        version = version_text(outcome.entries[0])
-        is_conditional = params.if_absent or params.if_version is not None
-        respond({"version": version, "decided": "local"} if is_conditional else {"version": version})
+        respond({"version": version_text(outcome.entries[0])})
     else:
         with_read_repair(api, partial(finish_voted_put, api, params, respond))(outcome)
 

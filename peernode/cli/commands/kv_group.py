@@ -6,6 +6,7 @@ from os import fsencode
 
 import click
 
+from ...client.calls.requests import Decide
 from ...text.json_bytes import as_json
 from ..completion import KEYS
 from ..global_options import Context, Duration, client_command, plain_group
@@ -28,8 +29,16 @@ def kv() -> None:
     metavar="1m",
     help="Expire the counter after this time, unless it already has a TTL.",
 )
+@click.option(
+    "--decide",
+    type=click.Choice(["cluster", "available"], case_sensitive=False),
+    help="Have one member execute the increment, so that no number repeats. With `available`, this node does while "
+    "that member cannot be reached.",
+)
 @KEYSPACE
-def incr(context: Context, key: str, by: int, ttl: int | None, keyspace: str | None) -> None:
+def incr(
+    context: Context, key: str, by: int, ttl: int | None, decide: Decide | None, keyspace: str | None
+) -> None:
     """Increment a counter and print its new value.
 
     Adds BY (default: 1) to the number stored under KEY. Concurrent increments on different nodes are all counted,
@@ -41,7 +50,9 @@ def incr(context: Context, key: str, by: int, ttl: int | None, keyspace: str | N
     peernode kv incr logins/anna --ttl 1m
     """
     with context.connect() as node:
-        value = node.incr(fsencode(key), by, keyspace=keyspace, ttl=None if ttl is None else ttl / 1000)
+        value = node.incr(
+            fsencode(key), by, keyspace=keyspace, ttl=None if ttl is None else ttl / 1000, decide=decide
+        )
     if context.output.is_json:
         context.output.document({"value": value})
     else:

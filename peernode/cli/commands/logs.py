@@ -8,10 +8,10 @@ from typing import NamedTuple
 
 import click
 
+from ...activity_reports import LogLine, LogPage
 from ...client import Client
 from ...client.diagnostic_reports import collect_reports, missing_report_reason
 from ...log import LEVELS, format_event
-from ...responses import LogLine, LogPage
 from ...text.point_in_time import format_time
 from ..global_options import Context, client_command
 from ..output import one_line

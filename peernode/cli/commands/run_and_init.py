@@ -247,6 +247,15 @@ def check_memory(context: click.Context, parameter: click.Parameter, size: int |
     help="Never choose this node automatically as a voter of a coordinated or primary keyspace.",
 )
 @click.option(
+    "--conditions",
+    multiple=True,
+    metavar="[KEYSPACE=]MODE",
+    callback=argument_parsers.conditions,
+    help="What to do with a request that depends on stored data, such as SET NX, while the member that decides "
+    "those cannot be reached. `strict` refuses it, `available` decides it on this node, and `local` always does. "
+    "Default: strict.",
+)
+@click.option(
     "--no-relay",
     is_flag=True,
     help="Never carry traffic between members that cannot dial each other.",

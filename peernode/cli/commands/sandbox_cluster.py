@@ -71,6 +71,13 @@ def cluster() -> None:
     help="Also start the leaves leaf1 to leafN. Each may read the keyspace `prices`, and write the keys under its "
     "own name, such as leaf1/, in the keyspace `sales`.",
 )
+@click.option(
+    "--conditions",
+    multiple=True,
+    metavar="[KEYSPACE=]MODE",
+    callback=argument_parsers.conditions,
+    help="Start the nodes with this option of `run`: strict, available or local. Default: strict.",
+)
 def up(
     context: Context,
     count: int | None,
@@ -79,6 +86,7 @@ def up(
     http: bool,
     behind_nat: int | None,
     leaves: int,
+    conditions: dict[str, str],
 ) -> None:
     """Start nodes n1 to nN and wait until they are connected.
 
@@ -95,7 +103,13 @@ def up(
     local = cluster_of(context)
     with interrupt_once():
         local.up(
-            count, redis=redis, redis_cluster=redis_cluster, http=http, behind_nat=behind_nat, leaves=leaves
+            count,
+            redis=redis,
+            redis_cluster=redis_cluster,
+            http=http,
+            behind_nat=behind_nat,
+            leaves=leaves,
+            conditions=[f"{keyspace}={mode}" for keyspace, mode in conditions.items()],
         )
     show(context, local)
     option = "" if local.name == "dev" else f" --cluster {local.name}"

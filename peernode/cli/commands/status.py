@@ -11,7 +11,7 @@ import click
 
 from ...client.answers import Clock
 from ...client.errors import NoDaemon, PeernodeError, TimedOut
-from ...responses import LeafStatus, OkToStop
+from ...responses import ConditionsStatus, LeafStatus, OkToStop
 from ...system.python_build import ADVICE
 from ...text.site_warning import site_warning
 from ..global_options import Context, Duration, client_command
@@ -77,6 +77,7 @@ def status(context: Context, of_all: bool) -> None:
         "network": profile_text(info),
         "members": members,
         "seeds": seeds,
+        "conditions": conditions_text(info.get("conditions")),
         "keys": key_count_text(info),
         "shards": f"{info['shard_replicas']} replicas, {info['shard_keys']} keys"
         if info["shard_replicas"]
@@ -99,6 +100,14 @@ def status(context: Context, of_all: bool) -> None:
         "folder": info["data_dir"],
     }
     context.output.fields({name: value for name, value in fields.items() if value != ""})
+
+
+def conditions_text(conditions: ConditionsStatus | None) -> str:
+    if conditions is None:
+        return ""
+    decider = f"decided by {conditions['decider']}" if conditions["decider"] else "no decider yet"
+    backup = f", backup {conditions['backup']}" if conditions["backup"] else ""
+    return f"{conditions['mode']}, {decider}{backup}"
 
 
 def leaf_fields(leaf: LeafStatus | None) -> dict[str, str]:

@@ -15,10 +15,11 @@ import msgspec
 from peernode.protocol.access.rights import Level, Permission, Scope
 from peernode.protocol.errors import DECODE_ERRORS
 
+from ...activity_reports import LogPage
 from ...api.access.control import Login
 from ...api.access.needs import READ_ALL_KEYS, READ_STATUS
 from ...api.reported_findings import reported_findings
-from ...responses import LogPage, Member, NodeFinding, TransactionStatus
+from ...responses import Member, NodeFinding, TransactionStatus
 from ...text.leaves import PUBLIC_PROBLEMS, Leaf, LeafPage, MemberProblems
 from ..events.requests import EventRequestResponse, ReplyView
 

@@ -12,6 +12,7 @@ from typing import Any
 
 import msgspec
 
+from peernode.protocol.config import ConditionMode
 from peernode.protocol.core.effects import MemberChanged
 from peernode.protocol.errors import Outcome, RequestError
 from peernode.protocol.features.sharding.forwarding.inputs import (
@@ -36,7 +37,8 @@ from ...api.api import Api, FeatureState
 from ...api.call_shares import wait_for_heads
 from ...api.data.kv import KvMget
 from ...api.rpc_types import Responder
-from .services import ServiceCall, decode_call, decode_result, encode_result, load_service
+from ..conditional_params import ConditionalParams, is_conditional, mode_of, with_decided
+from .services import ServiceCall, ServiceFunction, decode_call, decode_result, encode_result, load_service
 from .shard_api import evaluate, replica_of, shard_api
 
 HeadsSource = Callable[[], list[Head]]
@@ -211,6 +213,15 @@ class ServiceRouter:
             unstarted.add(on_routed)
         self._dispatch_batched(RouteRequest(on_routed, shard, body, call.is_write, at_primary, is_long_poll))
 
+    def in_batch(self, work: Callable[[], None]) -> None:
+        """Call `work` in an input batch. All work that the effects of one turn give rise to shares one."""
+        if self._runtime.is_batching:
+            work()
+        else:
+            self._backlog.append(work)
+            if not self._runtime.is_busy:
+                self._drain()
+
     def _dispatch_batched(self, node_input: RouteRequest | RequestServed) -> None:
         """Dispatch an input. Those that effects give rise to share one turn, and so one message for each peer."""
         if self._runtime.is_busy or self._backlog:
@@ -254,8 +265,10 @@ class ServiceRouter:
 def run_service(view: Api, call: ServiceCall, respond: Callable[[object], None]) -> None:
     """Run a service on a local replica, once that has caught up with the client's session."""
     function = load_service(call.service).function
+    if isinstance(call.params, ConditionalParams) and is_conditional(call.params) and view.store.is_shard:
+        function = partial(_run_conditional, function)
     if call.caller is not None:
-        function = partial(_run_for_caller, call, call.caller)
+        function = partial(_run_for_caller, function, call, call.caller)
     if not call.after:
         function(view, call.params, respond)
         return
@@ -274,8 +287,30 @@ def run_service(view: Api, call: ServiceCall, respond: Callable[[object], None])
         wait_for_heads(view, user, tuple(heads), on_caught_up, for_write=call.is_write)
 
 
+def _run_conditional(
+    function: ServiceFunction, view: Api, params: ConditionalParams, respond: Callable[[object], None]
+) -> None:
+    """Run a conditional write if this replica decides the conditions of its shard, or if the mode is weaker."""
+    replica, conditions = replica_of(view), view.node.conditions
+    conditions.is_used = True
+    refusal = conditions.shard_refusal(replica, view.now().mono_s)
+    if refusal is None or mode_of(view, replica.definition.name, params) is not ConditionMode.STRICT:
+        function(
+            view,
+            params,
+            with_decided(respond, "cluster" if conditions.shards.may_decide(replica) else "local"),
+        )
+    else:
+        respond(refusal)
+
+
 def _run_for_caller(
-    call: ServiceCall, caller: Caller, view: Api, params: object, respond: Callable[[object], None]
+    function: ServiceFunction,
+    call: ServiceCall,
+    caller: Caller,
+    view: Api,
+    params: object,
+    respond: Callable[[object], None],
 ) -> None:
     """Check the caller before the service runs, and after a read if the users have changed while it waited."""
     users = view.node.users
@@ -288,7 +323,7 @@ def _run_for_caller(
     if isinstance(refusal := check_caller(view, caller, call.service), RequestError):
         respond(refusal)
     else:
-        load_service(call.service).function(view, params, respond if call.is_write else respond_if_allowed)
+        function(view, params, respond if call.is_write else respond_if_allowed)
 
 
 def token_heads_of(api: Api, shard: ShardId, heads: list[Head]) -> list[ScopedHead]:

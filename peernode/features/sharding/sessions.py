@@ -6,10 +6,14 @@ from collections.abc import Callable, Mapping
 from functools import partial
 from typing import Any
 
+import trio
 from msgspec.structs import replace
 
+from peernode.protocol.config import ConditionMode
 from peernode.protocol.errors import RequestError
+from peernode.protocol.features.sharding.forwarding.router import RETRY_S
 from peernode.protocol.keyspaces.placement import ShardId
+from peernode.protocol.limits import DECIDER_WAIT_S
 from peernode.protocol.tokens.session import ScopedHead, heads_of_shard, join_heads
 
 from ...api.access.forwarding import caller_of
@@ -18,7 +22,8 @@ from ...api.rpc_types import Params, Responder
 from ...api.session_tokens import ShardOutcome, decode_session_token
 from ...api.subscriptions import NotificationSink
 from ...method_table import METHOD_TABLE
-from .routing import ROUTER, HeadsSource, token_heads_of
+from ..conditional_params import ConditionalParams, is_conditional, mode_of
+from .routing import ROUTER, HeadsSource, ShardResponder, token_heads_of
 from .services import ServiceCall
 
 
@@ -47,7 +52,7 @@ class ShardedRequest:
             finish = partial(self._evaluate, shard, outcome, heads)
             self._respond(finish if callable(outcome) else finish())
 
-        ROUTER.get(self._api).call(shard, self._call_for(shard, params), on_outcome)
+        self._run(shard, params, on_outcome)
 
     def run_on_all(
         self, parts: Mapping[ShardId, Params], merge: Callable[[dict[ShardId, Any]], object]
@@ -75,9 +80,35 @@ class ShardedRequest:
                 self._respond(finish() if self._is_write else finish)
 
         for shard, params in parts.items():
-            ROUTER.get(self._api).call(shard, self._call_for(shard, params), partial(on_outcome, shard))
+            self._run(shard, params, partial(on_outcome, shard))
         if not parts:
             self._respond(finish())
+
+    def _run(self, shard: ShardId, params: Params, respond: ShardResponder) -> None:
+        """Run a call on a shard. A conditional one goes to the primary, and waits briefly for one that may decide."""
+        api, router = self._api, ROUTER.get(self._api)
+        if not isinstance(params, ConditionalParams) or not (is_conditional(params) or params.decide):
+            router.call(shard, self._call_for(shard, params), respond)
+            return
+        mode = mode_of(api, api.node.shards.definitions[shard[0]].name, params)
+        decide = "cluster" if mode is ConditionMode.STRICT else mode.value
+        if api.node.conditions.shards.awaits_upgrade or not is_conditional(params):
+            decide, mode = "", ConditionMode.LOCAL
+        call = self._call_for(shard, replace(params, decide=decide or None))
+        until_s = trio.current_time() + DECIDER_WAIT_S
+
+        async def run_again() -> None:
+            await trio.sleep(RETRY_S)
+            router.call(shard, call, on_outcome, at_primary=True)
+
+        def on_outcome(outcome: object, heads: HeadsSource) -> None:
+            is_refused = isinstance(outcome, RequestError) and "conditions" in dict(outcome.details)
+            if is_refused and trio.current_time() < until_s:
+                api.runtime.start_task(run_again)
+            else:
+                respond(outcome, heads)
+
+        router.call(shard, call, on_outcome, at_primary=mode is not ConditionMode.LOCAL)
 
     def _call_for(self, shard: ShardId, params: Params) -> ServiceCall:
         api, login = self._api, self._login

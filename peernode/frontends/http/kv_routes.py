@@ -29,6 +29,8 @@ from .messages import BYTES, HttpError, HttpRequest, HttpResponse, encode_json, 
 
 CONDITION_FAILED_CODES = ("conflict", "exists", "not_found")
 """The error codes of a conditional write whose condition does not hold."""
+NO_VERSION = "none"
+"""A version that no key has."""
 
 
 async def list_keys(api: Api, request: HttpRequest) -> HttpResponse:
@@ -99,6 +101,9 @@ async def write(api: Api, request: HttpRequest, method: str, params: dict[str, A
         return await call_for(api, request, method, params)
     for _ in range(HTTP_WRITE_ATTEMPTS_MAX):
         current = await validators_of(api, request, params)
+        if (current is None and method == "kv.delete") or failed_precondition(request.headers, current):
+            await catch_up_with_decider(api, request, params)
+            current = await validators_of(api, request, params)
         if current is None and method == "kv.delete":  # a 404 takes precedence (RFC 9110, 13.2.1)
             raise HttpError(not_found(request.key))
         if (failed := failed_precondition(request.headers, current)) is not None:
@@ -113,6 +118,16 @@ async def write(api: Api, request: HttpRequest, method: str, params: dict[str, A
                 raise
     text = "nothing was written, because the key kept changing while the conditions were checked"
     raise HttpError(RequestError("conflict", text, "send the request again", retryable=True))
+
+
+async def catch_up_with_decider(api: Api, request: HttpRequest, params: dict[str, Any]) -> None:
+    """Send a condition that cannot hold. Its response arrives only after all that the decider has seen."""
+    shared = {name: value for name, value in params.items() if name in ("key", "keyspace", "decide")}
+    try:
+        await call_for(api, request, "kv.delete", shared | {"if_version": NO_VERSION})
+    except HttpError as problem:
+        if problem.error.code in ("unavailable", "unknown_outcome"):
+            raise
 
 
 async def validators_of(api: Api, request: HttpRequest, params: dict[str, Any]) -> Validators | None:

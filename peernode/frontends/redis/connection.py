@@ -16,6 +16,7 @@ from ...runtime.client_memory import Account
 from ...system.epoll import HANG_UP, READ, WRITE
 from ..poll_loop import PollLoop
 from ..tls_socket import TlsSocket
+from .cluster.decider import DeciderClient
 from .cluster.router import ShardServices, SlotRouter
 from .context import GroupCommit
 from .database import to_command_error
@@ -52,7 +53,10 @@ class RedisConnection:
         self._context = self.session.context
         self._buffers = self._context.buffers
         self._dispatcher = CommandDispatcher(
-            self.session, loop.is_iteration_over, SlotRouter(self.session, self, shards)
+            self.session,
+            loop.is_iteration_over,
+            SlotRouter(self.session, self, shards),
+            None if self.session.is_cluster else DeciderClient(self.session, self),
         )
         self.parser = RespParser(is_authenticated=self.session.is_authenticated)
         self._replies: list[bytes] = []
@@ -88,8 +92,8 @@ class RedisConnection:
         """Records whether a commit of the incremental command's earlier slices has failed."""
         self._retry_request: list[bytes] | None = None
         """A request that could not start yet, and is retried in the next poll iteration."""
-        self._unread: list[bytes] | OversizedRequest | RespError | None = None
-        """The result of reading ahead that comes next, once the outstanding deferred reply has been sent."""
+        self._unread: list[list[bytes] | OversizedRequest | RespError] = []
+        """The results of reading ahead, in reverse order. They come next, once the deferred reply has been sent."""
         self._is_closing = False
         """Whether the connection is closing: no further requests are handled, but queued replies are still sent."""
         self.is_overrun = False
@@ -193,18 +197,17 @@ class RedisConnection:
     def read_ahead(self) -> list[bytes] | None:
         """Take the next buffered request, if it is complete and valid. The current request must defer its reply."""
         try:
-            request = self.parser.next()
+            request = self._unread.pop() if self._unread else self.parser.next()
         except RespError as failure:
-            self._unread = failure
-            return None
-        if isinstance(request, OversizedRequest):
-            self._unread = request
+            request = failure
+        if isinstance(request, OversizedRequest | RespError):
+            self._unread.append(request)
             return None
         return request
 
     def unread(self, request: list[bytes]) -> None:
         """Make `request` the next one to be executed. The current request must defer its reply."""
-        self._unread = request
+        self._unread.append(request)
 
     def run_slice(self, work: IncrementalWork) -> bytes | DeferredReply:
         """Run an incremental command for one time slice, and return its reply if it finishes.
@@ -326,9 +329,9 @@ class RedisConnection:
             return
         replies = self._replies
         try:
-            retry = self._pop_retry_request() if self._unread or self._retry_request else None
+            retry = self._pop_retry_request() if self._retry_request else None
             while self._deferred is None and not self._is_closing:
-                request, retry = retry or self._next_request(), None
+                request, retry = retry or (self._pop_unread() if self._unread else self._next_request()), None
                 if request is None:
                     break
                 context.needs_commit = False
@@ -358,16 +361,20 @@ class RedisConnection:
             self._set_request_bytes(request_bytes)
         self._loop.flush_later(self)
 
-    def _pop_retry_request(self) -> list[bytes] | OversizedRequest | None:
-        if self._unread is not None and self._deferred is None:
-            unread, self._unread = self._unread, None
-            if isinstance(unread, RespError):
-                raise unread
-            return unread
-        request, self._retry_request = self._retry_request, None
-        if request is not None:
-            self._deferred = None
+    def _pop_retry_request(self) -> list[bytes] | None:
+        request = self._retry_request
+        self._retry_request = None
+        self._deferred = None
         return request
+
+    def _pop_unread(self) -> list[bytes] | OversizedRequest | None:
+        """Return the next request that was read ahead, or None if too much output is unsent."""
+        self._is_throttled = self._unsent_bytes > UNSENT_ALLOWANCE_BYTES and not self._has_output_capacity
+        if self._is_throttled:
+            return None
+        if isinstance(unread := self._unread.pop(), RespError):
+            raise unread
+        return unread
 
     def _next_request(self) -> list[bytes] | OversizedRequest | None:
         """Serve any leading runs of GETs and SETs, and return the request that follows them.

@@ -37,6 +37,8 @@ class RequestContext:
         )
         self.view_number, self.time_ms = 0, api.node.time_ms(api.now())
         self.needs_commit = False
+        self.floor = 0
+        """While this node decides a request for the cluster, the timestamp that its writes must rank above."""
         self.buffers = BufferUsage()
         self.budget = RequestBudget(api.runtime, self.buffers)
         self.commit = GroupCommit()

@@ -13,6 +13,7 @@ from ...features.sharding.shard_store import ShardStore
 from .access.login import audit_missing_login, refuse_http_client
 from .access.needs import authorize
 from .collections.index_preload import load_indexes
+from .conditional import MAY_BE_CONDITIONAL
 from .database import TYPE_TAG, RedisDatabase, to_command_error
 from .interfaces import DeferredReply
 from .request_budget import RequestStopped
@@ -57,12 +58,28 @@ class DatabaseRouter(Protocol):
     def record_write(self, shard: ShardStore) -> None: ...
 
 
+class ConditionRouter(Protocol):
+    """Decides where a client's conditional requests run. Implemented by `DeciderClient`."""
+
+    def run(
+        self,
+        command: Command,
+        arguments: list[bytes],
+        execute: Callable[[Command, list[bytes]], bytes | DeferredReply],
+    ) -> bytes | DeferredReply: ...
+
+
 class CommandDispatcher:
     """Validates and executes the requests of one Redis client."""
 
     def __init__(
-        self, session: RedisSession, is_iteration_over: Callable[[], bool], router: DatabaseRouter
+        self,
+        session: RedisSession,
+        is_iteration_over: Callable[[], bool],
+        router: DatabaseRouter,
+        decider: ConditionRouter | None = None,
     ) -> None:
+        self._decider, self._election = decider, session.context.api.node.conditions.election
         self._session = session
         self._commands = session.commands
         self._router = router
@@ -96,11 +113,7 @@ class CommandDispatcher:
             command = subcommand or command
         session.last_command = command.name
         if len(arguments) != command.arity and not command.matches_arity(len(arguments)):
-            reason = f"wrong number of arguments for '{command.name}' command"
-            if command.name == "exec":
-                session.leave_transaction()
-                return error(f"EXECABORT Transaction discarded because of: {reason}")
-            return self._reject(f"ERR {reason}")
+            return self._reject_arity(command)
         if not session.is_authenticated and not command.allows_no_auth:
             audit_missing_login(session)
             return self._reject(NO_AUTH)
@@ -114,6 +127,8 @@ class CommandDispatcher:
         if command.as_write is not None and self._buffer_write(command, arguments):
             return OK
         self._sets.submit()
+        if command.name in MAY_BE_CONDITIONAL and not self._election.is_founder:
+            return self._decide(command, arguments)
         if self._needs_routing:
             return self._route(command, arguments)
         if (
@@ -124,6 +139,13 @@ class CommandDispatcher:
         ):
             return session.run(command, arguments)  # the most frequent case of `_run`
         return self._run(command, arguments)
+
+    def _reject_arity(self, command: Command) -> bytes:
+        reason = f"wrong number of arguments for '{command.name}' command"
+        if command.name == "exec":
+            self._session.leave_transaction()
+            return error(f"EXECABORT Transaction discarded because of: {reason}")
+        return self._reject(f"ERR {reason}")
 
     def _refusal(self, command: Command, arguments: list[bytes]) -> bytes | None:
         """Return the error reply if the session's user may not run a command."""
@@ -164,6 +186,18 @@ class CommandDispatcher:
         session.context.counts.calls[command.name] += 1
         return True
 
+    def _decide(self, command: Command, arguments: list[bytes]) -> bytes | DeferredReply:
+        run = self._route if self._needs_routing else self._run
+        try:
+            return self._decider.run(command, arguments, run) if self._decider else run(command, arguments)
+        except CommandError as failure:
+            return self._reject_request(command, failure)
+
+    def _reject_request(self, command: Command, failure: CommandError) -> bytes:
+        if command.name == "exec":
+            self._session.leave_transaction()
+        return self._reject(str(failure))
+
     def _route(self, command: Command, arguments: list[bytes]) -> bytes | DeferredReply:
         """Run a request on the database that the router chooses, unless the router replies to it."""
         session = self._session
@@ -171,9 +205,7 @@ class CommandDispatcher:
         try:
             target = self._router.route(command, arguments)
         except CommandError as failure:
-            if command.name == "exec":
-                session.leave_transaction()
-            return self._reject(str(failure))
+            return self._reject_request(command, failure)
         if not isinstance(target, RedisDatabase):
             return target
         self._index_loader = loader

@@ -26,11 +26,11 @@ from ...system.epoll import READ
 from ..poll_loop import PollLoop
 from ..tls_socket import TlsSocket
 from .access.login import TOO_MANY_CLIENTS
-from .cluster.batch_runner import BatchRunner
+from .cluster.batch_runner import BatchRunner, DecidedBatchRunner
 from .cluster.client_maps import GIVEN_MAPS, count_connections
 from .cluster.commands import CLUSTER_COMMANDS
 from .cluster.forwarder import Forwarder
-from .cluster.messages import ClientId, CommandBatch
+from .cluster.messages import ClientId, CommandBatch, DecidedBatch
 from .cluster.primaries import LocalPrimaries
 from .cluster.router import ShardServices
 from .commands.info import COMPAT_SETTINGS
@@ -184,9 +184,14 @@ FRONTEND = FeatureState(start_without_ports)
 def serve_batch(api: Api, batch: CommandBatch, respond: Callable[[object], None]) -> None:
     """Run the Redis commands that a member has routed to this node as the primary of a shard."""
     frontend = FRONTEND.get(api)
-    frontend.resume_later(
-        BatchRunner(frontend, frontend.shards.primaries, replica_of(api).shard, batch, respond)
-    )
+    find_database = partial(frontend.shards.primaries.database, replica_of(api).shard)
+    frontend.resume_later(BatchRunner(frontend, frontend.state, find_database, batch, respond))
+
+
+def decide_batch(api: Api, batch: DecidedBatch, respond: Callable[[object], None]) -> None:
+    """Run the Redis commands that a member has sent to this node as the decider of conditions."""
+    frontend = FRONTEND.get(api)
+    frontend.resume_later(DecidedBatchRunner(frontend, frontend.state, batch, respond))
 
 
 def report_client(api: Api, client: ClientId, respond: Callable[[object], None]) -> None:

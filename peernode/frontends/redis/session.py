@@ -13,6 +13,7 @@ from typing import Protocol
 
 from peernode.protocol.access.rights import Level, Permission
 from peernode.protocol.access.rows import DEFAULT_USER
+from peernode.protocol.wire.fields import Head
 
 from ...api.access.control import Login
 from ...limits import TRANSACTION_BYTES_MAX
@@ -73,6 +74,11 @@ class RedisSession:
         """The number of upcoming replies to suppress for CLIENT REPLY SKIP, or -1 to suppress all for CLIENT REPLY
         OFF.
         """
+        self.databases = frontend.databases
+        self.decided: Head | None = None
+        """The last write of the decider when it answered this client, which WAIT must cover."""
+        self.script_guard: tuple[Callable[[Command, list[bytes]], bool], str] | None = None
+        """A function that returns whether a script must stop at a command, and the error with which it then fails."""
         self.connected_at_s, self.last_command = self.context.now_s, ""
         self.reset()
 
@@ -90,10 +96,10 @@ class RedisSession:
         """The memory that the queued commands and the watched keys take."""
         self.has_queue_error = False
         """Whether a command was rejected since MULTI, in which case EXEC discards the whole transaction."""
-        self.watched: dict[tuple[RedisDatabase, bytes], object] = {}
+        self.watched: dict[tuple[RedisDatabase, bytes], bytes] = {}
 
     def select(self, number: int) -> None:
-        self.database_number, self.database = number, self.frontend.database(number)
+        self.database_number, self.database = number, self.databases[number]
 
     @property
     def state_bytes(self) -> int:

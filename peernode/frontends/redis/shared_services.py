@@ -22,6 +22,14 @@ from .tracking import TrackingClient
 DATABASE_COUNT = 16
 
 
+def keyspace_names(overrides: dict[int, str]) -> list[str]:
+    """Return the keyspace of each database. By default, database 0 is `redis`, and database n is `redis/n`."""
+    return [
+        overrides.get(number) or (f"redis/{number}" if number else "redis")
+        for number in range(DATABASE_COUNT)
+    ]
+
+
 class ServiceClient(Subscriber, TrackingClient, Protocol):
     """A client of both pub/sub and client tracking. Implemented by `RedisSession`."""
 
@@ -57,23 +65,28 @@ class FrontendState:
         self.rng = context.api.runtime.environment.random()
         self.pubsub = PubSubBroker(context, sessions, nursery)
         self.changes = ChangeDispatcher(context, sessions, self.pubsub)
-        self.databases = [
-            self.changes.open_database(
-                config.databases.get(client_id) or (f"redis/{client_id}" if client_id else "redis")
-            )
-            for client_id in range(DATABASE_COUNT)
-        ]
+        self.keyspace_overrides = config.databases
+        self.databases = [self.changes.open_database(name) for name in keyspace_names(config.databases)]
         self.scripts = ScriptCache(context.budget)
 
     def has_database(self, number: int) -> bool:
         return 0 <= number < DATABASE_COUNT
 
     def database(self, number: int) -> RedisDatabase:
-        """Return the Redis database with this number.
-
-        Unless configured otherwise, database 0 is the keyspace `redis`, and database n is `redis/n`.
-        """
         return self.databases[number]
+
+    def databases_with(self, overrides: dict[int, str]) -> list[RedisDatabase]:
+        """Return the databases of another member, which may map their numbers to other keyspaces."""
+        if overrides == self.keyspace_overrides:
+            return self.databases
+        own, store = (
+            {database.name: database for database in self.databases},
+            self.context.api.runtime.root_store,
+        )
+        return [
+            own.get(name) or RedisDatabase(self.context, name, self.changes, store)
+            for name in keyspace_names(overrides)
+        ]
 
     def close(self) -> None:
         self.pubsub.close()

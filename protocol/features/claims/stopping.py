@@ -21,6 +21,7 @@ from ...membership.table import MemberState
 from ...replica.messages import as_truncated_heads, as_vector
 from ...store_wiring import StoreComponents
 from ...types import NodeId
+from ..conditions.component import Conditions
 from ..sharding.replicas.local_replicas import LocalReplicas
 from ..sharding.replicas.shard_map import ShardMap
 from ..sharding.replicas.supervisor import placement_of
@@ -47,12 +48,13 @@ class StopCheck:
         root: StoreComponents,
         membership: Membership,
         voter_sets: VoterSets,
+        conditions: Conditions,
         shard_map: ShardMap,
         local: LocalReplicas,
     ) -> None:
         self._root = root
         self._membership = membership
-        self._voter_sets = voter_sets
+        self._voter_sets, self._conditions = voter_sets, conditions
         self._map = shard_map
         self._local = local
         self._label_of = root.cluster.label_of
@@ -86,7 +88,27 @@ class StopCheck:
                 self._check_shards(verdict, definition, own, survey)
             else:
                 self._check_voters(verdict, definition, survey)
+        self._check_conditions(verdict, survey)
         return verdict
+
+    def _check_conditions(self, verdict: StopVerdict, survey: Survey) -> None:
+        """Add what the loss of this node's role in deciding conditions would cost."""
+        view, me = self._conditions.views.current, self._conditions.candidates.me
+        if view is None or self._conditions.is_bypassed:
+            return
+        holders = [holder for holder in (view.decider, view.backup, view.arbiter) if holder is not None]
+        others = [holder.node for holder in holders if holder != me]
+        if (
+            view.backup is not None
+            and me in holders
+            and (absent := [node for node in others if node in survey.unreached])
+        ):
+            names = short_list(sorted(f"{self._label_of(node)} {self._absence(node)}" for node in absent))
+            verdict.reasons.append(f"no member could decide conditions ({names})")
+        elif view.decider == me and not self._conditions.has_successor and self._others(survey, ROOT_STORE):
+            verdict.warnings.append(
+                "conditional requests would be refused, because no other member is fit to decide them"
+            )
 
     def leave_refusal(self, own: OwnReports, survey: Survey) -> RequestError | None:
         """Return why the root store keeps this node from leaving. The last member may leave, and keeps its data."""
@@ -143,6 +165,13 @@ class StopCheck:
         verdict.reasons.extend(
             f"{shards_text(definition.name, shards)} {text}" for text, shards in obstacles.items()
         )
+        shards_here = ((definition.id, index) for index in range(placement_of(definition).shards))
+        if self._conditions.is_used and (
+            first := [shard[1] for shard in shards_here if self._conditions.shards.is_first(shard)]
+        ):
+            verdict.warnings.append(
+                f"{shards_text(definition.name, first)} would refuse conditional requests"
+            )
         if unreplicated:
             shards = shards_text(definition.name, unreplicated)
             verdict.warnings.append(f"{shards} would be unavailable, because only one replica is assigned")

@@ -95,7 +95,7 @@ def test_conditional_writes(cli: Shell) -> None:
     """A write whose condition fails exits with 6 and changes nothing."""
     cli("del", "cond", "--node", "a")
     first = cli("set", "cond", "1", "--if-absent", "--node", "a", "--json")
-    assert (first.code, first.json["key"], first.json["decided"]) == (0, "cond", "local")
+    assert (first.code, first.json["key"], first.json["decided"]) == (0, "cond", "cluster")
 
     refused = cli("set", "cond", "2", "--if-absent", "--node", "a", "--json")
     assert (refused.code, refused.error["code"]) == (6, "exists")

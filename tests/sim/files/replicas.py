@@ -11,6 +11,7 @@ from unittest.mock import patch
 
 from peernode.bridges.cluster_clock import ClusterClock
 from peernode.client import Conflict, NotFound
+from peernode.version import VERSION
 
 
 class Write(NamedTuple):
@@ -50,6 +51,9 @@ class Replica:
 
     def keyspace(self, _):
         return {"deletes_kept": {"count": 0, "age_ms": 0}, "half_synced": self.is_half_synced}
+
+    def info(self):
+        return {"version": VERSION}
 
     def status(self):
         return {"completeness": "current"}
@@ -125,7 +129,7 @@ class Replica:
             "unexplained": is_received and may_be_removed and not is_explained,
         }
 
-    def _delete(self, key, keyspace, if_version):
+    def _delete(self, key, keyspace, if_version, decide=None):
         assert [it.version for it in self._live(key)] == [if_version]
         self._write(key, None, {it.number for it in self._siblings(key)})
 

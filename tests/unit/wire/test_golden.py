@@ -180,6 +180,7 @@ GOLDEN["v8/010-memberrecord-aliases.bin"] = message(
     replace(SAMPLES[MemberRecord], aliases=("203.0.113.1:7755",))
 )
 GOLDEN["v8/010-memberrecord-silence.bin"] = message(replace(SAMPLES[MemberRecord], silence_s=5))
+GOLDEN["v10/010-memberrecord-decides-last.bin"] = message(replace(SAMPLES[MemberRecord], decides_last=True))
 GOLDEN["v7/021-pull-full-disk.bin"] = message(replace(SAMPLES[Pull], is_disk_full=True))
 GOLDEN["v7/021-pull-stranded.bin"] = message(replace(SAMPLES[Pull], has_stranded=True))
 GOLDEN["v7/022-chunk-omitted.bin"] = message(replace(SAMPLES[Chunk], has_omitted=True))

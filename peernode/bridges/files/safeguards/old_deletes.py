@@ -18,6 +18,7 @@ from collections.abc import Callable, Iterable
 from contextlib import suppress
 
 from ....client import Client, Conflict, NotFound
+from ....client.calls.requests import local_decision
 from ....limits import BRIDGE_BATCH_KEYS_MAX
 from ...forgotten_deletes import HORIZON_KEY, ForgottenDeletes, KnownVersion, horizon_ms_of, new_horizon
 from ...replica_freshness import has_all_writes, is_half_synced
@@ -153,10 +154,13 @@ class DirectoryStore(VersionStore):
             for key, stored in self._horizons.read(keys).items()
             if stored.versions or keys[key] in times_ms
         )
+        decide = local_decision(self._node.info())
         for key, context in contexts.items():
             if keys[key] in removed:  # the write has merged any siblings, which a delete cannot
                 with suppress(Conflict, NotFound):
-                    self._node.call("kv.delete", key=key, keyspace=self._keyspace, if_version=context)
+                    self._node.call(
+                        "kv.delete", key=key, keyspace=self._keyspace, if_version=context, decide=decide
+                    )
 
     def _deletes(self, paths: Iterable[bytes]) -> dict[bytes, KnownVersion]:
         records = ((path, self._state_db.get(path)) for path in paths)

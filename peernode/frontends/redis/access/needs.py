@@ -104,7 +104,7 @@ def _database_at(session: RedisSession, text: bytes) -> RedisDatabase | None:
     number, frontend = try_parse_int(text), session.frontend
     if number == session.database_number:
         return session.database  # the member that holds a shard may map the number to another keyspace
-    return frontend.database(number) if number is not None and frontend.has_database(number) else None
+    return session.databases[number] if number is not None and frontend.has_database(number) else None
 
 
 def _option_values(options: list[bytes], name: bytes, *others: bytes) -> Iterator[bytes]:
@@ -204,7 +204,7 @@ def _notified_keys(request: CommandRequest, level: Level, channel: bytes) -> Per
     head, colon, key = channel.partition(b":")
     if (number := NOTIFICATION_PREFIXES.get(head + colon)) is None:
         return None
-    database = request.session.frontend.database(number)
+    database = request.session.databases[number]
     return database.need(level, key if head.startswith(KEYSPACE_EVENTS) else b"")
 
 
@@ -222,7 +222,7 @@ def _patterns(request: CommandRequest, start: int) -> Needs:
         numbers = {number for known, number in NOTIFICATION_PREFIXES.items() if known.startswith(prefix)}
         if not (numbers and prefix.startswith(NOTIFICATIONS)):
             yield _topic(READ, CHANNEL, prefix)
-        yield from (request.session.frontend.database(number).need(READ) for number in sorted(numbers))
+        yield from (request.session.databases[number].need(READ) for number in sorted(numbers))
 
 
 def _shard_channels(request: CommandRequest, start: int) -> Needs:
@@ -269,10 +269,11 @@ _NEEDS_BY_NAMES: dict[str, Callable[[CommandRequest], Needs]] = {
     "keys": lambda request: _matching_keys(request, request.arguments[1]),
     "shard|keys": lambda request: _matching_keys(request, request.arguments[2]),
     "shard|version": lambda request: [request.database.need(READ, request.arguments[2])],
+    "shard|versions": lambda request: [request.database.need(READ, key) for key in request.arguments[2:]],
     "dbsize randomkey shard|count": lambda request: [request.database.need(READ)],
     "cluster|countkeysinslot cluster|getkeysinslot shard|slot": lambda request: [request.database.need(READ)],
     "flushdb shard|flush": lambda request: [request.database.need(WRITE)],
-    "flushall": lambda request: [database.need(WRITE) for database in request.session.frontend.databases],
+    "flushall": lambda request: [database.need(WRITE) for database in request.session.databases],
     "client|tracking": _tracking,
     "peernode|fence": lambda request: [_lock(request.session, READ, request.arguments[2])],
     "eval evalsha eval_ro evalsha_ro": _script,

@@ -1,4 +1,4 @@
-"""Runs forwarded Redis commands at a shard's primary.
+"""Runs forwarded Redis commands at a shard's primary, or at the decider of conditions.
 
 A batch is served by the frontend's poll loop like a short-lived client, so it shares commits with the other clients,
 is subject to the same limits, and yields to them between commands.
@@ -10,7 +10,7 @@ from collections.abc import Callable, Iterable
 
 from peernode.protocol.errors import RequestError
 from peernode.protocol.features.sharding.forwarding.write_positions import WritePosition
-from peernode.protocol.keyspaces.placement import ShardId
+from peernode.protocol.features.sharding.replicas.local_replicas import NOT_HERE
 
 from ....api.access.forwarding import check_caller
 from ....features.sharding.shard_store import ShardStore
@@ -23,9 +23,10 @@ from ..interfaces import DeferredReply, IncrementalWork, PolledClient
 from ..resp.encoder import CommandError, error
 from ..resp.parser import RespParser
 from ..session import LOGIN_ENDED, Command, RedisSession
+from ..shared_services import FrontendState
+from .conditions import shard_refusal
 from .forwarder import routing_error
-from .messages import Call, CommandBatch
-from .primaries import LocalPrimaries
+from .messages import Call, CommandBatch, DecidedBatch
 from .shard_commands import FORWARDED_COMMANDS, is_forwardable
 
 UNFINISHED = DeferredReply(lambda _: None)
@@ -65,33 +66,34 @@ class AbsentClient:
 class BatchRunner:
     """Runs the calls of a batch in order, and responds with a `BatchResult` once their writes are durable.
 
-    It stops early if the replies are large, or if this node is not the acting primary of the shard.
+    It stops early if the replies are large, or if `find_database` returns None because this node may not run them.
     """
+
+    is_for_shard = True
 
     def __init__(
         self,
         loop: PollLoop[PolledClient],
-        primaries: LocalPrimaries,
-        shard: ShardId,
+        state: FrontendState,
+        find_database: Callable[[], RedisDatabase | None],
         batch: CommandBatch,
         respond: Callable[[object], None],
     ) -> None:
         self._loop = loop
-        self._primaries = primaries
-        self._shard = shard
+        self._find_database = find_database
         self._calls = batch.calls
         self._caller = batch.caller
         self._respond = respond
-        self._client, self._context = AbsentClient(), primaries.state.context
+        self._client, self._context = AbsentClient(), state.context
         self._session = RedisSession(
-            primaries.state,
+            state,
             self._client,
             0,
             "",
             sessions={},
             commands=FORWARDED_COMMANDS,
             locks=None,
-            is_cluster=True,
+            is_cluster=self.is_for_shard,
         )
         self._session.protocol, self._session.is_authenticated = batch.protocol, True
         self._session.database_number = batch.database_number
@@ -102,6 +104,8 @@ class BatchRunner:
         """The commits that the response waits for, each with the indexes of the replies that depend on it."""
         self._written: WritePosition | None = None
         self._is_finished = False
+        self._refusal = ""
+        """Why the next call has not run, if this replica may not decide its condition."""
 
     # PolledClient
 
@@ -117,9 +121,9 @@ class BatchRunner:
 
     def resume(self) -> None:
         self._loop.flush_later(self)
-        self._primaries.state.sets.submit()
+        self._session.frontend.sets.submit()
         self._refresh_login()
-        database = self._primaries.database(self._shard)
+        database = self._find_database()
         self._session.database = database or self._session.database
         while self._has_more_calls and (database or self._client.work):
             self._step(self._calls[len(self._replies)])
@@ -136,13 +140,17 @@ class BatchRunner:
             if commit.error is not None:
                 for index in (index for index in indexes if index < len(self._replies)):
                     self._replies[index] = error(str(to_command_error(commit.error)))
-        self._respond((self._replies, self._written))
+        self._respond((self._replies, self._written, self._refusal))
 
     # DatabaseRouter
 
-    def route(self, command: Command, arguments: list[bytes]) -> RedisDatabase:
+    def route(self, command: Command, arguments: list[bytes]) -> RedisDatabase | DeferredReply:
+        session = self._session
         if not is_forwardable(command):
             raise CommandError(f"ERR '{command.name}' cannot be forwarded to a shard")
+        if refusal := shard_refusal(session, session.database, command, arguments):
+            self._refusal = refusal
+            return UNFINISHED
         return self._session.database
 
     def plain_values(self, keys: list[bytes]) -> Iterable[bytes | None]:
@@ -156,7 +164,11 @@ class BatchRunner:
 
     @property
     def _has_more_calls(self) -> bool:
-        return len(self._replies) < len(self._calls) and self._reply_bytes < REDIS_BATCH_BYTES
+        return (
+            not self._refusal
+            and len(self._replies) < len(self._calls)
+            and self._reply_bytes < REDIS_BATCH_BYTES
+        )
 
     def _refresh_login(self) -> None:
         """Look the user up for this poll iteration. If that fails, so do all remaining calls."""
@@ -185,6 +197,9 @@ class BatchRunner:
             self._replies.append(reply)
             self._reply_bytes += len(reply)
 
+    def _watched_by(self, call: Call) -> dict[tuple[RedisDatabase, bytes], bytes]:
+        return {(self._session.database, key): version for key, version in call.watched}
+
     def _execute(self, call: Call) -> bytes | DeferredReply:
         session = self._session
         if self._client.work is not None:
@@ -193,8 +208,52 @@ class BatchRunner:
             except CommandError as failure:
                 return error(str(failure))
         if len(call.commands) > 1:
-            session.watched = {(session.database, key): version for key, version in call.watched}
+            session.watched = self._watched_by(call)
             if session.queue is None:  # otherwise, EXEC is being repeated while it loads indexes
                 for arguments in call.commands[:-1]:
                     self._dispatcher.execute(arguments)
         return self._dispatcher.execute(call.commands[-1])
+
+
+class DecidedBatchRunner(BatchRunner):
+    """Runs a batch on the root store, for as long as this node may decide conditions."""
+
+    is_for_shard = False
+
+    def __init__(
+        self,
+        loop: PollLoop[PolledClient],
+        state: FrontendState,
+        decided: DecidedBatch,
+        respond: Callable[[object], None],
+    ) -> None:
+        super().__init__(
+            loop,
+            state,
+            self._database_if_deciding,
+            decided.batch,
+            lambda result: respond(result if self._replies else NOT_HERE),
+        )
+        self._conditions, self._watched = state.context.api.node.conditions, decided.watched
+        self._session.databases = state.databases_with(decided.keyspaces)
+        self._session.select(decided.batch.database_number)
+
+    def resume(self) -> None:
+        self._context.floor = self._conditions.floor
+        super().resume()
+        self._context.floor = 0
+
+    def route(self, command: Command, arguments: list[bytes]) -> RedisDatabase:
+        return self._session.database
+
+    def _database_if_deciding(self) -> RedisDatabase | None:
+        runtime = self._context.api.runtime
+        may_run = self._conditions.may_decide(runtime.batch.now()) and runtime.root_store.may_write_at_once()
+        return self._session.database if may_run else None
+
+    def _watched_by(self, call: Call) -> dict[tuple[RedisDatabase, bytes], bytes]:
+        databases = {database.name: database for database in self._session.databases}
+        return {
+            (databases.get(name, self._session.database), key): version
+            for name, key, version in self._watched
+        }

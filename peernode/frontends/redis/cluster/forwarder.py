@@ -132,6 +132,8 @@ class ShardQueue:
     def __init__(self) -> None:
         self.calls: deque[Call] = deque()
         self.replies: deque[bytes] = deque()
+        self.refusal = ""
+        """Why the primary has not run the first call, if that is a condition which it may not decide."""
 
     def next_batch(self) -> list[Call]:
         """Return as many leading calls as fit into one batch. A call that is too large to forward fails."""
@@ -165,7 +167,9 @@ class ShardClient:
         queues = {shard: ShardQueue() for shard in dict(calls)}
         for shard, call in calls:
             queues[shard].calls.append(call)
-        received_bytes, progress_at_s = 0, trio.current_time()
+        received_bytes = 0
+        progress_at_s = trio.current_time()
+        has_waited = False
         while batches := {shard: batch for shard, queue in queues.items() if (batch := queue.next_batch())}:
             if self.session.has_login_ended:
                 failure = LOGIN_ENDED
@@ -174,8 +178,13 @@ class ShardClient:
             elif size := await self._run_batches(batches, queues, is_write):
                 received_bytes, progress_at_s = received_bytes + size, trio.current_time()
                 continue
-            elif trio.current_time() < progress_at_s + self.forwarder.primary_wait_s:
+            elif not has_waited and trio.current_time() < progress_at_s + self.forwarder.primary_wait_s:
                 await trio.sleep(RETRY_DELAY_S)
+                continue
+            elif refused := [queue for queue in queues.values() if queue.calls and queue.refusal]:
+                for queue in refused:
+                    queue.complete([error(queue.refusal)])
+                has_waited = True
                 continue
             else:
                 failure = NO_PRIMARY
@@ -209,6 +218,7 @@ class ShardClient:
         for shard, result in results.items():
             if isinstance(result, BatchResult):
                 queues[shard].complete(result.replies)
+                queues[shard].refusal = result.refusal
                 size += sum(map(len, result.replies))
                 if result.written is not None:
                     self.written.add(shard, result.written)

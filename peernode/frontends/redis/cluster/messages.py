@@ -45,11 +45,24 @@ class CommandBatch(msgspec.Struct, frozen=True, array_like=True):
     caller: Caller | None
 
 
+class DecidedBatch(msgspec.Struct, frozen=True, array_like=True):
+    """Calls for the decider of conditions, with the `--redis-db` options of the client's node.
+
+    `watched` has the keyspace, the key and the version of each key that the first call, a transaction, watches.
+    """
+
+    batch: CommandBatch
+    keyspaces: dict[int, str]
+    watched: list[tuple[str, bytes, bytes]]
+
+
 class BatchResult(msgspec.Struct, frozen=True, array_like=True):
     """The replies to the leading calls of a batch, and their last write. The other calls have not been run."""
 
     replies: list[bytes]
     written: WritePosition | None
+    refusal: str = ""
+    """The error for the next call if it is conditional, and this replica may not decide it."""
 
 
 class AckRequest(msgspec.Struct, frozen=True, array_like=True):

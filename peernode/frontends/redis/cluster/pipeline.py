@@ -16,7 +16,7 @@ from ..interfaces import PipelinedConnection
 from ..lua.script_cache import SHA_COMMANDS
 from ..resp.encoder import CommandError, array, number
 from ..resp.parser import try_parse_int
-from ..session import Command
+from ..session import Command, RedisSession
 from .forwarder import ShardClient
 from .messages import Call
 from .slots import CROSS_SLOT, SCRIPT_COMMANDS, common_slot
@@ -62,7 +62,7 @@ class CommandRun:
     def add(self, command: Command, arguments: list[bytes], keys: list[bytes]) -> None:
         """Append a command. Raises `CommandError`, and changes nothing, if it cannot be forwarded."""
         if common_slot(keys) is not None:
-            self._add_call(keys[0], Call([self._with_script_text(command, arguments)]))
+            self._add_call(keys[0], Call([with_script_text(self._session, command, arguments)]))
             self._requests.append((1, first_reply))
         else:
             for part in self._split(command, arguments):
@@ -76,11 +76,8 @@ class CommandRun:
         for command, arguments in session.queue or ():
             commands.append(arguments)
             with suppress(CommandError):  # the primary reports the error as that command's reply
-                commands[-1] = self._with_script_text(command, arguments)
-        watched = [
-            (name, version if isinstance(version, bytes) else b"")
-            for (_, name), version in session.watched.items()
-        ]
+                commands[-1] = with_script_text(self._session, command, arguments)
+        watched = [(name, version) for (_, name), version in session.watched.items()]
         self._add_call(key, Call([*commands, [b"exec"]], watched))
         self._requests.append((1, first_reply))
         self._is_write = True
@@ -136,14 +133,13 @@ class CommandRun:
                 self._session.database.check_storable(key, value)
         return parts
 
-    def _with_script_text(self, command: Command, arguments: list[bytes]) -> list[bytes]:
-        """Turn EVALSHA into EVAL, because the client has loaded the script on this node, not on the primary."""
-        if command.name not in SCRIPT_COMMANDS:
-            return arguments
-        scripts = self._session.frontend.scripts
-        script = (scripts.find if command.name in SHA_COMMANDS else scripts.load)(
-            self._session.user, arguments[1]
-        )
-        if script is None:
-            raise CommandError("NOSCRIPT No matching script. Please use EVAL.")
-        return [command.name.replace("sha", "").encode(), script.text, *arguments[2:]]
+
+def with_script_text(session: RedisSession, command: Command, arguments: list[bytes]) -> list[bytes]:
+    """Turn EVALSHA into EVAL, because the client has loaded the script on this node, not on the one that runs it."""
+    if command.name not in SCRIPT_COMMANDS:
+        return arguments
+    scripts = session.frontend.scripts
+    script = (scripts.find if command.name in SHA_COMMANDS else scripts.load)(session.user, arguments[1])
+    if script is None:
+        raise CommandError("NOSCRIPT No matching script. Please use EVAL.")
+    return [command.name.replace("sha", "").encode(), script.text, *arguments[2:]]

@@ -22,6 +22,7 @@ from ..session import Command, RedisSession
 from ..topics import CHANNEL, SHARD
 from . import fan_out
 from .client_maps import ClientMap
+from .conditions import shard_refusal
 from .forwarder import NO_PRIMARY, RETRY_DELAY_S, Forwarder, ShardClient
 from .pipeline import CommandRun
 from .primaries import LocalPrimaries
@@ -136,6 +137,8 @@ class SlotRouter:
             return self._reply_later(partial(fan_out.watch, self._client, shard, keys))
         if database is None:
             return self._forward(keyspace, command, arguments, keys)
+        if refusal := shard_refusal(session, database, command, arguments):
+            return self._hold(arguments, refusal)
         if command.name == "exec":
             session.watched = {(database, key): version for (_, key), version in session.watched.items()}
         return database
@@ -154,13 +157,18 @@ class SlotRouter:
 
     def _hold_or_redirect(self, shard: ShardId, slot: int, arguments: list[bytes]) -> DeferredReply:
         """Hold a request back while this node takes a shard over or gives it up, or else redirect the client."""
-        shard_map, now_s = self._shards.map, trio.current_time()
+        shard_map = self._shards.map
         if shard_map.primary(shard) != shard_map.me and not self._primaries.has_just_resigned(shard):
             raise redirection(self._session.context.api, shard, slot)
+        return self._hold(arguments, NO_PRIMARY)
+
+    def _hold(self, arguments: list[bytes], failure: str) -> DeferredReply:
+        """Have a request executed again shortly. Raises `failure` once it has waited for too long."""
+        now_s = trio.current_time()
         if arguments is not self._held:
             self._held, self._held_until_s = arguments, now_s + self._client.forwarder.primary_wait_s
         elif now_s >= self._held_until_s:
-            raise CommandError(NO_PRIMARY)
+            raise CommandError(failure)
         self._nursery.start_soon(self._wake_later)
         return self._connection.suspend(arguments)
 

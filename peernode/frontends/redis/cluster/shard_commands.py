@@ -1,4 +1,4 @@
-"""The commands that a shard's primary runs for other members.
+"""The commands that a shard's primary, or the decider of conditions, runs for other members.
 
 In addition to the commands with keys, there is SHARD, which clients cannot send. Its subcommands are the steps of
 commands that span shards, and reply in MessagePack. Those that return a page take the key after which it starts,
@@ -63,6 +63,16 @@ def version(session: RedisSession, arguments: list[bytes]) -> bytes:
     return msgspec.msgpack.encode(session.database.version(arguments[2]))
 
 
+def versions(session: RedisSession, arguments: list[bytes]) -> bytes:
+    return msgspec.msgpack.encode([session.database.version(key) for key in arguments[2:]])
+
+
+def needs_connection(command: Command) -> bool:
+    """Return whether a command concerns the client's connection or node, so that the decider cannot run it."""
+    name = command.name.partition("|")[0]
+    return name.endswith("subscribe") or name in CONNECTION_COMMANDS
+
+
 def is_forwardable(command: Command) -> bool:
     """Return whether a command can run without a client's connection."""
     has_keys = bool(command.keys[0] or command.key_count_at) and not command.may_block
@@ -70,6 +80,8 @@ def is_forwardable(command: Command) -> bool:
 
 
 KEYLESS_COMMANDS = PORTABLE_COMMANDS | {"multi", "exec", "scan", "randomkey", "shard"}
+
+CONNECTION_COMMANDS = frozenset(("auth", "client", "config", "hello", "quit", "reset", "script", "wait"))
 
 FORWARDED_COMMANDS = dict(COMMANDS)
 FORWARDED_COMMANDS[b"shard"] = command_group(
@@ -79,4 +91,5 @@ FORWARDED_COMMANDS[b"shard"] = command_group(
     Command("shard|count", 3, count),
     Command("shard|flush", 3, flush),
     Command("shard|version", 3, version),
+    Command("shard|versions", -2, versions),
 )

@@ -123,7 +123,7 @@ def database_at(session: RedisSession, text: bytes) -> RedisDatabase:
         raise CommandError(DB_OUT_OF_RANGE)
     if database_number == session.database_number:
         return session.database
-    database = session.frontend.database(database_number)
+    database = session.databases[database_number]
     if session.database.shard is not None or database.is_sharded:
         raise CommandError(
             "ERR a key cannot be moved or copied into or out of a sharded database; read and write it instead"
@@ -238,9 +238,7 @@ def flushdb(session: RedisSession, arguments: list[bytes]) -> bytes | DeferredRe
 def flushall(session: RedisSession, arguments: list[bytes]) -> bytes | DeferredReply:
     check_flush(arguments)
     # Outside of scripts and transactions, `SlotRouter` has already flushed the sharded databases.
-    databases = [
-        database for database in session.frontend.databases if session.is_atomic or not database.is_sharded
-    ]
+    databases = [database for database in session.databases if session.is_atomic or not database.is_sharded]
     return session.run_incrementally(_flush(databases))
 
 

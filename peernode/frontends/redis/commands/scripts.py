@@ -47,7 +47,10 @@ class ScriptInvocation(NamedTuple):
 
 
 class ScriptRefused(RequestStopped):
-    """A script has failed because its user may not run one of its commands. The argument is the error text."""
+    """A script has failed because one of its commands may not run, for its user or without a decider.
+
+    The argument is the error text.
+    """
 
 
 def parse_invocation(session: RedisSession, arguments: list[bytes]) -> ScriptInvocation:
@@ -197,6 +200,8 @@ def resolve_script_command(
     if command.writes and not invocation.may_write:
         raise CommandError("ERR Write commands are not allowed from read-only scripts.")
     authorize(session, command, arguments)
+    if session.script_guard is not None and session.script_guard[0](command, arguments):
+        raise ScriptRefused(session.script_guard[1])
     if (shard := session.database.shard) is not None:
         check_script_call(shard, command, arguments)
     return command

@@ -1,4 +1,4 @@
-"""The WAIT command, which blocks a client until enough other nodes have replicated this node's writes."""
+"""The WAIT command, which blocks a client until enough other nodes have replicated its writes."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ def parse_wait(arguments: list[bytes]) -> tuple[int, int]:
 
 def wait(session: RedisSession, arguments: list[bytes]) -> bytes | DeferredReply:
     replicas, wait_ms = parse_wait(arguments)
-    acknowledged = session.context.api.store.queries.synced_peer_count
+    acknowledged = session.context.api.store.queries.count_holders(session.decided)
     if session.is_atomic or acknowledged >= replicas:
         return number(acknowledged)
     deferred = session.defer_reply()
@@ -36,7 +36,7 @@ def wait(session: RedisSession, arguments: list[bytes]) -> bytes | DeferredReply
     def on_outcome(outcome: Outcome) -> None:
         deferred.send(number(outcome.number if isinstance(outcome, CountResult) else 0))
 
-    session.context.api.dispatch(WaitForReplicas(on_outcome, replicas, wait_ms))
+    session.context.api.dispatch(WaitForReplicas(on_outcome, replicas, wait_ms, session.decided))
     return deferred
 
 

@@ -201,7 +201,7 @@ function save(edited) {
 async function create(edited) {
   const target = { keyspace: edited.keyspace, key: typedBytes(byId("key").value, edited.prefix) };
   if (!target.key) throw new Refusal("Enter a name for the key.");
-  const result = await write("kv.put", target, { value_b64: btoa(enteredValue()), ttl_ms: enteredTtlMs(null), if_absent: true });
+  const result = await write("kv.put", target, { value_b64: btoa(enteredValue()), ttl_ms: enteredTtlMs(null), if_absent: true, decide: "available" });
   if (result.code === "exists") throw new Refusal("Nothing was written, because this key already exists.");
   if (!result.detail && canUndo(await readKey({ ...target, token: result.token }))) remember({ ...target, before: null, version: result.version });
   await finish(edited, result, target.key, "Created.");
@@ -221,7 +221,7 @@ function changeUnlessBroken(edited) {
 
 // A write replaces the TTL, so the time that remains is read just before it.
 async function change(edited) {
-  const params = { value_b64: btoa(enteredValue()), if_version: edited.item.version, ttl_ms: enteredTtlMs(undefined) };
+  const params = { value_b64: btoa(enteredValue()), if_version: edited.item.version, decide: "available", ttl_ms: enteredTtlMs(undefined) };
   if (params.ttl_ms === undefined) {
     const current = await readKey(edited);
     if (current.detail) return finish(edited, current);
@@ -245,7 +245,7 @@ function askToDelete() {
 }
 
 async function remove(edited) {
-  const result = await write("kv.delete", edited, { if_version: edited.item.version });
+  const result = await write("kv.delete", edited, { if_version: edited.item.version, decide: "available" });
   if (!result.detail) rememberWrite(edited, null);
   await finish(edited, result, "", `Deleted ${display(edited.key)}.`);
 }

@@ -44,11 +44,11 @@ export async function undoLast() {
 
 function restore(step) {
   const { before, version, requestId: request_id } = step;
-  if (!before) return write("kv.delete", step, { if_version: version, request_id });
+  if (!before) return write("kv.delete", step, { if_version: version, request_id, decide: "available" });
   const condition = version && Date.now() < step.expiresMs ? { if_version: version } : { if_absent: true };
   const ttl_ms = before.expires_in_ms ? before.readMs + before.expires_in_ms - Date.now() : null;
   if (ttl_ms !== null && ttl_ms <= 0) return { isExpired: true };
-  return write("kv.put", step, { value_b64: btoa(bytesOf(before, "value")), ttl_ms, request_id, ...condition });
+  return write("kv.put", step, { value_b64: btoa(bytesOf(before, "value")), ttl_ms, request_id, decide: "available", ...condition });
 }
 
 const describe = ({ keyspace, key, before, version }) =>

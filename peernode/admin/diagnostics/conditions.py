@@ -1,0 +1,43 @@
+"""What `status` and `health` say about the member that decides conditions."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+from peernode.protocol.config import ConditionMode
+
+from ...api.api import Api
+from ...api.findings import problem, warning
+from ...responses import ConditionsStatus, NodeFinding
+
+
+def conditions_status(api: Api) -> ConditionsStatus:
+    node, conditions = api.node, api.node.conditions
+    view = None if conditions.is_bypassed else conditions.views.current
+    is_own = conditions.is_bypassed and conditions.election.is_founder
+    return {
+        "mode": node.config.conditions.value,
+        "decider": node.config.name if is_own else node.label_of(view.decider.node) if view else None,
+        "backup": node.label_of(view.backup.node) if view and view.backup else None,
+    }
+
+
+def check_conditions(api: Api) -> Iterator[NodeFinding]:
+    """Report a missing decider, once a client of this node has needed one since the node started."""
+    node = api.node
+    conditions = api.node.conditions
+    now_s = api.now().mono_s
+    if not conditions.is_used:
+        return
+    if outdated := sorted(map(node.label_of, conditions.election.outdated_members())):
+        text = f"each node decides its own conditions, so two clients can both win, until {outdated[0]} is upgraded"
+        yield warning("conditions", "upgrade", text, "upgrade all members", is_public=True)
+    elif conditions.is_missing(now_s):
+        cause, remedy = conditions.diagnose(now_s)
+        is_strict = node.config.conditions is ConditionMode.STRICT
+        effect = (
+            "refuses conditional requests"
+            if is_strict
+            else "decides its own conditions, so two clients can both win"
+        )
+        yield problem("conditions", node.config.name, f"this node {effect}: {cause}", remedy, is_public=True)

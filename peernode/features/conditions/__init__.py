@@ -1,0 +1,1 @@
+"""Has conditional requests executed by the member that decides them. protocol/features/conditions/ has the rules."""

@@ -1,0 +1,227 @@
+"""Has the conditional requests of a Redis client executed by the member that decides them.
+
+The commands that follow in a pipeline travel along, up to the last conditional one. Those that the decider has not
+run are put back, and executed again as if they had just arrived.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from contextlib import suppress
+from functools import partial
+
+import msgspec
+
+from peernode.protocol.config import ConditionMode
+from peernode.protocol.errors import DECODE_ERRORS, RequestError
+from peernode.protocol.features.conditions.inputs import DecideHere
+from peernode.protocol.wire.fields import Head
+
+from ....api.access.forwarding import caller_of
+from ....features.conditional_params import mode_of
+from ....features.conditions.service import decide
+from ....features.sharding.services import UNKNOWN_RESULT, ServiceCall
+from ....limits import REDIS_BATCH_BYTES, REDIS_RUN_COMMANDS_MAX
+from ..access.needs import is_allowed
+from ..conditional import SCRIPT_COMMANDS, DependencyCheck, is_conditional
+from ..database import to_command_error
+from ..interfaces import DeferredReply, PipelinedConnection
+from ..resp.encoder import OK, CommandError, error
+from ..resp.parser import try_parse_int
+from ..session import Command, RedisSession
+from .conditions import must_be_decided
+from .forwarder import routing_error
+from .messages import BatchResult, Call, CommandBatch, DecidedBatch
+from .pipeline import with_script_text
+from .shard_commands import needs_connection
+
+Execute = Callable[[Command, list[bytes]], bytes | DeferredReply]
+
+
+class DeciderClient:
+    """Routes the requests of one Redis client that may be conditional, in a cluster of several members."""
+
+    def __init__(self, session: RedisSession, connection: PipelinedConnection) -> None:
+        self._session, self._connection = session, connection
+        self._api, self._conditions = session.context.api, session.context.api.node.conditions
+        self._undecided: dict[int, list[bytes]] = {}
+        """The requests of the last batch that no member has decided, by their `id`."""
+        self._refusal = ""
+        """The error for those requests, or an empty string if this node decides them."""
+
+    def run(self, command: Command, arguments: list[bytes], execute: Execute) -> bytes | DeferredReply:
+        """Return the reply to a validated request. `execute` runs it on this node.
+
+        Raises `CommandError` if the request is refused.
+        """
+        session = self._session
+        mode = mode_of(self._api, session.database.name)
+        if (
+            mode is ConditionMode.LOCAL
+            or session.database.is_sharded
+            or not must_be_decided(session, command, arguments)
+        ):
+            return execute(command, arguments)
+        self._conditions.is_used = True
+        if self._conditions.is_bypassed:
+            return execute(command, arguments)
+        if id(arguments) in self._undecided:
+            return self._run_undecided(command, arguments, execute)
+        if self._conditions.decides_alone:
+            session.context.floor = self._conditions.floor
+            reply = execute(command, arguments)
+            session.context.floor = 0
+            return reply
+        self._undecided = {}
+        return self._forward(command, arguments, mode)
+
+    def _run_undecided(
+        self, command: Command, arguments: list[bytes], execute: Execute
+    ) -> bytes | DeferredReply:
+        """Run a request here if that is allowed. A script may run for as long as it has no condition."""
+        session = self._session
+        if self._refusal and command.name not in SCRIPT_COMMANDS:
+            raise CommandError(self._refusal)
+        session.script_guard = (
+            (DependencyCheck().is_conditional_with, self._refusal) if self._refusal else None
+        )
+        reply = execute(command, arguments)
+        session.script_guard = None
+        return reply
+
+    def _forward(self, command: Command, arguments: list[bytes], mode: ConditionMode) -> DeferredReply:
+        session = self._session
+        requests = [arguments]
+        watched = []
+        finish: Callable[[list[bytes]], list[bytes]] = list
+        if command.name == "watch":
+            keys = [
+                key for key in dict.fromkeys(arguments[1:]) if (session.database, key) not in session.watched
+            ]
+            session.reserve(keys)
+            calls, finish = [Call([[b"shard", b"versions", *keys]])], partial(self._finish_watch, keys)
+        elif command.name == "exec":
+            calls, finish = [self._transaction()], self._finish_transaction
+            watched = [(database.name, key, version) for (database, key), version in session.watched.items()]
+        else:
+            calls = [Call([with_script_text(session, command, arguments)])]
+            if not session.replies_to_skip:
+                self._read_ahead(requests, calls)
+        batch = CommandBatch(
+            3 if session.protocol == 3 else 2, calls, session.database_number, caller_of(session.login)
+        )
+        params = DecidedBatch(batch, session.frontend.keyspace_overrides, watched)
+        deferred = session.defer_reply()
+        on_decided = partial(self._on_decided, requests, finish, deferred, session.replies_to_skip)
+        decide(self._api, ServiceCall("redis.decide", params, command.name != "watch", []), mode, on_decided)
+        return deferred
+
+    def _transaction(self) -> Call:
+        commands = [[b"multi"]]
+        for command, arguments in self._session.queue or ():
+            if needs_connection(command):
+                raise CommandError(
+                    f"EXECABORT Transaction discarded because of: {command.name.replace('|', ' ').upper()} cannot be "
+                    "used in a transaction that depends on stored data; send it separately"
+                )
+            commands.append(arguments)
+            with suppress(CommandError):  # the decider reports the error as that command's reply
+                commands[-1] = with_script_text(self._session, command, arguments)
+        return Call([*commands, [b"exec"]])
+
+    def _read_ahead(self, requests: list[list[bytes]], calls: list[Call]) -> None:
+        """Append the client's buffered commands on keys, up to the last conditional one."""
+        session = self._session
+        size = calls[0].size
+        count = 1
+        while len(requests) < REDIS_RUN_COMMANDS_MAX and size < REDIS_BATCH_BYTES:
+            if (request := self._connection.read_ahead()) is None:
+                break
+            requests.append(request)
+            command = session.commands.get(request[0].lower())
+            if command is None or (call := self._call_for(command, request)) is None:
+                break
+            calls.append(call)
+            size += call.size
+            count = len(calls) if is_conditional(command, request) else count
+        self._put_back(requests[count:])
+        del requests[count:], calls[count:]
+
+    def _call_for(self, command: Command, request: list[bytes]) -> Call | None:
+        """Return the call for a pipelined request, or None if it must be handled on its own."""
+        session = self._session
+        if command.bypasses_multi or command.may_block or not command.matches_arity(len(request)):
+            return None
+        if not (keys := command.keys_in(request)) or (session.locks and session.locks.has_lock(keys)):
+            return None
+        if not command.writes and session in session.frontend.changes.tracking.clients:
+            return None  # this node must see what the client reads
+        try:
+            return (
+                Call([with_script_text(session, command, request)])
+                if is_allowed(session, command, request)
+                else None
+            )
+        except CommandError:
+            return None
+
+    def _on_decided(
+        self,
+        requests: list[list[bytes]],
+        finish: Callable[[list[bytes]], list[bytes]],
+        deferred: DeferredReply,
+        replies_to_skip: int,
+        outcome: object,
+        written: Head | None,
+    ) -> None:
+        session, replies = self._session, list[bytes]()
+        if isinstance(outcome, DecideHere) or (
+            isinstance(outcome, RequestError) and written is None and outcome.retryable
+        ):
+            self._refusal = refusal_text(outcome) if isinstance(outcome, RequestError) else ""
+            self._undecided = {id(request): request for request in requests}
+            session.replies_to_skip = replies_to_skip
+        else:
+            replies = finish(replies_in(outcome, len(requests)))
+            session.decided = written or session.decided
+            session.frontend.requests += len(replies) - 1
+        self._put_back(requests[len(replies) :])
+        deferred.send(b"".join(replies))
+
+    def _finish_watch(self, keys: list[bytes], replies: list[bytes]) -> list[bytes]:
+        try:
+            versions = msgspec.msgpack.decode(replies[0], type=list[bytes])
+        except DECODE_ERRORS:
+            return replies  # an error reply
+        self._session.watched |= {
+            (self._session.database, key): version for key, version in zip(keys, versions, strict=False)
+        }
+        return [OK]
+
+    def _finish_transaction(self, replies: list[bytes]) -> list[bytes]:
+        """End the transaction, and repeat its SELECT commands if it has been executed."""
+        session = self._session
+        for command, arguments in session.queue or ():
+            number = try_parse_int(arguments[1]) if command.name == "select" else None
+            is_executed = replies[0].startswith(b"*") and replies[0] != session.null_array
+            if is_executed and number is not None and session.frontend.has_database(number):
+                session.select(number)
+        session.leave_transaction()
+        return replies
+
+    def _put_back(self, requests: list[list[bytes]]) -> None:
+        for request in reversed(requests):
+            self._connection.unread(request)
+
+
+def refusal_text(refusal: RequestError) -> str:
+    return routing_error(refusal) if refusal.code == "unavailable" else str(to_command_error(refusal))
+
+
+def replies_in(outcome: object, count: int) -> list[bytes]:
+    """Return the replies to the leading requests of a batch of `count`. An error is the reply to all of them."""
+    if not isinstance(outcome, RequestError):
+        with suppress(msgspec.ValidationError):
+            if replies := msgspec.convert(outcome, BatchResult).replies[:count]:
+                return replies
+    return [error(routing_error(outcome if isinstance(outcome, RequestError) else UNKNOWN_RESULT))] * count

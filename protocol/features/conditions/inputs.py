@@ -1,0 +1,46 @@
+"""The inputs, effects and outcomes through which the shell has conditional requests decided, and executes them."""
+
+from __future__ import annotations
+
+from ...config import ConditionMode
+from ...core.effects import Notification
+from ...errors import Outcome
+from ...inputs import Input
+from ...wire.fields import Head
+
+
+class Decide(Input, frozen=True):
+    """Have the decider execute `body`, at most once if it `is_write`.
+
+    Answered by `Decided` or `RequestError`. In the mode `available`, the answer is `DecideHere` instead of a refusal.
+    """
+
+    ref: object
+    body: bytes
+    mode: ConditionMode
+    is_write: bool = True
+
+
+class Decided(Outcome, frozen=True):
+    """The decider's response. This node has its writes, the last of which is `written`."""
+
+    body: bytes
+    written: Head
+
+
+class DecideHere(Outcome, frozen=True):
+    """Nothing was done, and the caller should execute the request on this node."""
+
+
+class ExecuteCondition(Notification, frozen=True):
+    """Execute `body` now, if `Conditions.may_decide` still allows it, and report `ConditionExecuted`."""
+
+    ticket: int
+    body: bytes
+
+
+class ConditionExecuted(Input, frozen=True):
+    """The response to `ExecuteCondition`, once its writes are durable. Without a `body`, nothing was done."""
+
+    ticket: int
+    body: bytes | None

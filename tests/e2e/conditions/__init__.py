@@ -1,0 +1,1 @@
+"""Conditional requests on real daemons, through the socket, HTTP and Redis."""

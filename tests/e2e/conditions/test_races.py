@@ -1,0 +1,142 @@
+"""Clients on different connected members race, and exactly one wins."""
+
+import http.client
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack, closing
+from threading import Barrier
+
+import pytest
+
+from peernode import Conflict
+from peernode.frontends.redis.commands.table import COMMANDS
+from peernode.frontends.redis.conditional import CONDITIONS
+
+ROUNDS = 20
+LIMITER = (
+    "local n = tonumber(redis.call('GET', KEYS[1]) or 0) "
+    "if n < 1 then redis.call('SET', KEYS[1], n + 1) return 1 end return 0"
+)
+
+
+def on_each(nodes, work):
+    """Call `work(name, redis, barrier)` for all members at once, and return the results."""
+    barrier = Barrier(len(nodes.names))
+    with ThreadPoolExecutor(len(nodes.names)) as pool, ExitStack() as stack:
+        clients = [stack.enter_context(nodes.redis(name)) for name in nodes.names]
+        return list(pool.map(work, nodes.names, clients, [barrier] * len(clients)))
+
+
+def winners(nodes, attempt):
+    """Return for each round how many members' `attempt(name, redis, number)` has won."""
+
+    def work(name, redis, barrier):
+        return [(barrier.wait(30), attempt(name, redis, number))[1] for number in range(ROUNDS)]
+
+    return [sum(results) for results in zip(*on_each(nodes, work), strict=True)]
+
+
+RACES = {
+    "set-nx": (None, ("SET", "KEY", "x", "NX", "PX", 60_000), b"+OK\r\n"),
+    "getdel": (("SETNX", "KEY", "x"), ("GETDEL", "KEY"), b"$1\r\nx\r\n"),
+    "limiter": (None, ("EVAL", LIMITER, 1, "KEY"), b":1\r\n"),
+    "hsetnx": (None, ("HSETNX", "KEY", "field", "x"), b":1\r\n"),
+    "spop": (("EVAL", "redis.call('SADD', KEYS[1], 'x')", 1, "KEY"), ("SPOP", "KEY"), b"$1\r\nx\r\n"),
+    "zadd-nx": (None, ("ZADD", "KEY", "CH", "NX", 1, "x"), b":1\r\n"),
+    "expire-nx": (("SETNX", "KEY", "x"), ("EXPIRE", "KEY", 600, "NX"), b":1\r\n"),
+}
+
+
+@pytest.mark.parametrize("race", RACES)
+def test_redis_race_has_one_winner(shared, race):
+    """In each round, one of three members gets the winning reply."""
+    setup, request, won = RACES[race]
+
+    def for_round(words, number):
+        return [f"{race}/{number}" if word == "KEY" else word for word in words]
+
+    with shared.redis("n1") as redis:
+        redis.ask(*(for_round(setup, number) for number in range(ROUNDS) if setup))
+    assert winners(shared, lambda _, redis, number: redis(*for_round(request, number)) == won) == [1] * ROUNDS
+
+
+@pytest.mark.parametrize("policy", ["lww", "fww", "manual", "sharded"])
+def test_if_absent_has_one_winner(shared, policy):
+    """The socket's conditions are decided once in every kind of keyspace without voters."""
+    options = {"shards": 4} if policy == "sharded" else {"policy": policy}
+    token = shared.client().call("keyspace.create", name=policy, **options)["token"]
+
+    def attempt(name, _, number):
+        try:
+            return bool(
+                shared.client(name).put(f"k{number}", name, keyspace=policy, if_absent=True, after=token)
+            )
+        except Conflict:
+            return False
+
+    assert winners(shared, attempt) == [1] * ROUNDS
+
+
+def test_http_precondition_has_one_winner(shared):
+    """Of three requests with `If-None-Match: *`, two get 412."""
+
+    def attempt(name, _, number):
+        with closing(http.client.HTTPConnection(shared.address(name, "http"))) as connection:
+            connection.request("PUT", f"/v1/kv/web{number}", name, {"If-None-Match": "*"})
+            return {200: True, 412: False}[connection.getresponse().status]
+
+    assert winners(shared, attempt) == [1] * ROUNDS
+
+
+def test_no_number_repeats_and_no_addition_is_lost(shared):
+    """INCR, a decided `kv.incr`, HINCRBY and a WATCH loop each count to the number of requests."""
+
+    def work(name, redis, _):
+        numbers = []
+        for _ in range(ROUNDS):
+            numbers += [
+                int(redis("INCR", "orders")[1:]),
+                -shared.client(name).incr("orders", decide="cluster"),
+            ]
+            redis("HINCRBY", "totals", "sum", 1)
+            while True:
+                assert redis("WATCH", "watched") == b"+OK\r\n"
+                value = int(redis("GET", "watched").split()[-1].replace(b"$-1", b"0"))
+                if redis.ask(["MULTI"], ["SET", "watched", value + 1], ["EXEC"])[-1] != b"*-1\r\n":
+                    break
+        return numbers
+
+    total = 3 * ROUNDS
+    assert sorted(sum(on_each(shared, work), [0])) == list(range(-total, total + 1))
+    with shared.redis("n2") as redis:
+        assert (
+            redis.ask(["HINCRBY", "totals", "sum", 0], ["INCRBY", "watched", 0]) == [b":%d\r\n" % total] * 2
+        )
+
+
+def test_pipeline_keeps_its_order_on_every_member(shared):
+    """Plain and decided commands see each other, and WAIT covers the decided ones."""
+    for name in shared.names:
+        with shared.redis(name) as redis:
+            key = f"pipeline/{name}"
+            replies = redis.ask(
+                *(["SET", key, 5], ["INCR", key], ["GET", key], ["SET", key, 10], ["INCR", key], ["PING"]),
+                *(
+                    ["GET", key],
+                    ["DEL", key],
+                    ["SETNX", key, "x"],
+                    ["EVALSHA", "0" * 40, 0],
+                    ["WAIT", 2, 20_000],
+                ),
+                *(["MULTI"], ["SELECT", 1], ["INCR", key], ["EXEC"], ["GET", key]),
+            )
+        assert [reply.split()[-1] for reply in replies] == (
+            b"+OK :6 6 +OK :11 +PONG 11 :1 :1 EVAL. :2 +OK +QUEUED +QUEUED :1 1".split()
+        )
+
+
+@pytest.mark.fast
+def test_every_writing_command_is_classified():
+    """A new command that writes must be listed either as conditional or here."""
+    plain = {"setex", "psetex", "getex", "mset", "del", "unlink", "flushdb", "flushall", "persist"}
+    plain |= {"hset", "hmset", "hdel", "hpersist", "sadd", "srem", "zrem"}
+    assert {command.name for command in COMMANDS.values() if command.writes} - CONDITIONS.keys() == plain

@@ -1,0 +1,1 @@
+"""Simulates conditional requests on whole daemons, and judges what their clients were told."""

@@ -1,0 +1,150 @@
+"""Daemons that each lack one rule, and the scripts that must show it."""
+
+from msgspec.structs import replace
+
+from peernode.protocol.features.conditions.candidates import Candidates, is_upgraded
+from peernode.protocol.features.conditions.component import Conditions
+from peernode.protocol.features.conditions.confirmations import Confirmations
+from peernode.protocol.features.conditions.election import Election
+from peernode.protocol.features.conditions.messages import View
+from peernode.protocol.features.conditions.shards import ShardClaims
+from peernode.protocol.features.conditions.takeover import Takeover
+from peernode.protocol.features.conditions.vectors import Vectors
+from peernode.protocol.features.conditions.views import Promises, Views
+from peernode.protocol.kv.counters.increment import Counters
+from peernode.protocol.kv.writes import KeyWriter
+from peernode.protocol.lifecycle.roster import Roster
+from peernode.protocol.membership.table import MemberState
+
+from ..mutation import caught_by, during, noop, wrap
+from . import scripts
+
+
+@caught_by(scripts.decider_is_cut_off_as_it_decides, "C1")
+def replies_before_the_backup(patch):
+    """A decision needs no confirmation."""
+    patch.setattr(Confirmations, "confirm", lambda self, turn, on_confirmed: on_confirmed(True))
+
+
+@caught_by(scripts.replaced_decider_gets_a_request, "C1")
+def has_no_timestamp_limit(patch):
+    """The decider writes with any timestamp."""
+    patch.setattr(Confirmations, "allows_decision", lambda *_: True)
+
+
+@caught_by(scripts.replaced_decider_was_ahead, "C1")
+def starts_below_the_limit(patch):
+    """A successor continues with its own clock."""
+    wrap(patch, View, "followed_by", lambda original, *arguments, floor=0: original(*arguments))
+
+
+@caught_by(scripts.decider_fails_before_its_backup_is_in_sync, "C1")
+def takes_over_without_being_in_sync(patch):
+    """A backup may take over as soon as it is appointed."""
+    patch.setattr(Takeover, "_may_take_over", lambda self: self._views.promises.consented_to is None)
+
+
+@caught_by(scripts.both_sides_claim_the_view, "C1")
+def consents_to_both(patch):
+    """The arbiter forgets to whom it has consented."""
+    during(patch, Takeover, "on_claim", Views, "promises", property(lambda self: Promises(self.current)))
+
+
+@caught_by(scripts.decider_returns_after_its_handover, "C1")
+def forgets_its_resignation(patch):
+    """A decider announces the view that names its successor, but does not store it."""
+
+    def hand_over(original, self, turn, view):
+        if self.current is None or view.decider == self.current.decider:
+            original(self, turn, view)
+        else:
+            self._staged = Promises(view)
+            self.learn(turn, view)
+
+    wrap(patch, Views, "replace", hand_over)
+
+
+@caught_by(scripts.pair_is_partitioned_for_long, "C1")
+def releases_an_absent_decider(patch):
+    """A member that is not alive is not expected back."""
+
+    def expects(self, node):
+        return node in self._table.members and self._table.members[node].state is MemberState.ALIVE
+
+    patch.setattr(Roster, "expects", expects)
+
+
+@caught_by(scripts.rolling_restart, "C4")
+def stops_without_a_handover(patch):
+    """A planned stop is like a crash."""
+    patch.setattr(Conditions, "begin_drain", noop)
+
+
+@caught_by(scripts.member_of_1_0_joins, "C1")
+def old_member_turns_deciding_off(patch):
+    """Every node decides alone while any member runs 1.0, even if there is a view."""
+
+    def outdated_members(self):
+        return [member.node for member in self._candidates.data_members() if not is_upgraded(member.record)]
+
+    patch.setattr(Election, "outdated_members", outdated_members)
+
+
+@caught_by(scripts.cluster_of_1_0_is_upgraded, "C4")
+def never_elects(patch):
+    """Only a founder writes a first view."""
+    patch.setattr(Election, "_campaign", noop)
+
+
+@caught_by(scripts.decider_is_restored_from_a_copy, "C1")
+def ignores_the_store_id(patch):
+    """A role belongs to a node, whichever data directory it has."""
+
+    first_ids, me = {}, Candidates.me.fget
+    patch.setattr(Candidates, "me", property(lambda self: first_ids.setdefault(self.node, me(self))))
+    patch.setattr(Candidates, "is_lost", lambda *_: False)
+
+
+@caught_by(scripts.lost_decider_is_forgotten, "C4")
+def never_releases_a_decider(patch):
+    """`forget` has no effect on the view."""
+    patch.setattr(Candidates, "is_lost", lambda *_: False)
+
+
+@caught_by(scripts.late_write_meets_a_counter_and_a_renewal, "C1")
+def counter_ranks_at_what_it_replaces(patch):
+    """A decided increment creates its counter like any other."""
+    wrap(patch, Counters, "_create", lambda original, *arguments: original(*arguments[:-1], 0))
+
+
+@caught_by(scripts.late_write_meets_a_counter_and_a_renewal, "C1")
+def renewal_ranks_at_what_it_replaces(patch):
+    """A decided change of a TTL is a refresh like any other."""
+    wrap(
+        patch,
+        KeyWriter,
+        "set_expiry",
+        lambda original, self, turn, write: original(self, turn, replace(write, floor=0)),
+    )
+
+
+@caught_by(scripts.decider_lacks_a_plain_write, "C3")
+def waits_for_no_writes(patch):
+    """A request does not say what its node has written."""
+    patch.setattr(Vectors, "lacked_by", lambda *_: [])
+
+
+@caught_by(scripts.first_replica_of_a_shard_is_cut_off, "C1")
+def any_primary_decides(patch):
+    """The conditions of a shard fail over like its plain writes."""
+    patch.setattr(ShardClaims, "may_decide", lambda *_: True)
+
+
+@caught_by(scripts.shard_is_reassigned_in_a_partition, "C1")
+def claims_a_shard_unasked(patch):
+    """A new first replica needs only the consent of the members that it reaches."""
+
+    def reachable(self):
+        return [member.node for member in self.data_members() if member.state is MemberState.ALIVE]
+
+    patch.setattr(Candidates, "expected_data_members", reachable)

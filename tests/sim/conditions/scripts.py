@@ -1,0 +1,285 @@
+"""One schedule for each rule. `script` judges the history when it has ended."""
+
+import shutil
+
+import msgspec
+import trio
+
+from peernode.daemon import serve
+from peernode.protocol.clock import COUNTER_BITS
+from peernode.protocol.errors import RequestError
+from peernode.protocol.features.sharding.placement.assignments import Assignments
+from peernode.protocol.inputs import SetExpiry
+from peernode.protocol.versions import PROTOCOL_MIN
+
+from ..mutation import wrap
+from .cluster import script
+
+
+async def until_deciding(cluster, host):
+    await cluster.simulation.until(
+        lambda: cluster.conditions(host).decides_alone, f"C4: {host.name} to decide"
+    )
+
+
+async def race(cluster, key, *hosts):
+    async with trio.open_nursery() as nursery:
+        for host in hosts:
+            nursery.start_soon(cluster.swap, host, key)
+
+
+def start_as_1_0(cluster, *names):
+    """Let the hosts with these names speak only the protocol of 1.0, until they are removed from the returned set."""
+    old = set(names)
+
+    def config_of(original, setup):
+        config = original(setup)
+        return msgspec.structs.replace(config, protocol_max=PROTOCOL_MIN) if setup.name in old else config
+
+    wrap(cluster.patch, serve, "config_of", config_of)
+    return old
+
+
+@script
+async def decider_is_cut_off_as_it_decides(cluster):
+    decider, backup, _ = await cluster.start(3)
+    await cluster.take(decider, "warm")
+    cluster.isolate(decider)
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(cluster.swap, decider, "k")
+        await until_deciding(cluster, backup)
+        await cluster.take(backup, "k")
+
+
+@script
+async def replaced_decider_gets_a_request(cluster):
+    decider, backup, _ = await cluster.start(3)
+    cluster.isolate(decider)
+    await until_deciding(cluster, backup)
+    await cluster.take(backup, "k")
+    await cluster.swap(decider, "k")
+
+
+@script
+async def replaced_decider_was_ahead(cluster):
+    """The decider has merged a timestamp that the others have not seen, and has had its limit raised."""
+    decider, backup, _ = await cluster.start(3)
+    await cluster.take(decider, "taken")
+    clock = decider.runtime.core.components.clock
+    clock.observe(clock.last + (8000 << COUNTER_BITS))
+    await cluster.take(decider, "taken")
+    cluster.isolate(decider)
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(cluster.swap, decider, "k")
+        await until_deciding(cluster, backup)
+        await cluster.take(backup, "k")
+
+
+@script
+async def decider_fails_before_its_backup_is_in_sync(cluster):
+    decider, _ = await cluster.start(2)
+    decider.sync_s, views = 0.3, cluster.conditions(decider).views
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(cluster.join)
+        await cluster.simulation.until(lambda: views.is_replacing, "the appointment")
+        await trio.sleep(0.05)
+        nursery.start_soon(cluster.take, decider, "k")
+        await cluster.simulation.until(lambda: views.current.backup, "the view")
+        await trio.sleep(0.05)
+        cluster.isolate(decider)
+    await trio.sleep(3)
+    await cluster.swap(cluster.host_of(views.current.backup), "k")
+
+
+@script
+async def both_sides_claim_the_view(cluster):
+    decider, backup, _ = await cluster.start(3)
+    decider.sync_s = 0.3
+    cluster.network.cut(decider.ip, backup.ip)
+    await cluster.simulation.until(
+        lambda: cluster.conditions(decider).views.is_replacing, "the arbiter's consent"
+    )
+    cluster.isolate(decider)
+    await trio.sleep(3)
+    await cluster.take(decider, "k")
+    await cluster.swap(backup, "k")
+
+
+@script
+async def decider_returns_after_its_handover(cluster):
+    first, second = await cluster.start(2)
+    await first.stop()
+    await cluster.take(second, "k")
+    cluster.isolate(first)
+    first.launch()
+    await trio.sleep(8)
+    await cluster.swap(first, "k")
+
+
+@script
+async def pair_is_partitioned_for_long(cluster):
+    decider, other = await cluster.start(2)
+    cluster.isolate(decider)
+    await trio.sleep(15)
+    await cluster.take(decider, "k")
+    assert await cluster.swap(other, "k") is None, "C1: both sides decide"
+    assert decider.name in cluster.refusal.message, "C4: the refusal does not name the decider"
+
+
+@script
+async def rolling_restart(cluster):
+    """No request fails, in a pair and then with three members."""
+
+    async def keep_taking(host):
+        while True:
+            await cluster.take(host, f"k{trio.current_time():.3f}")
+            await trio.sleep(0.01)
+
+    await cluster.join()
+    for _ in range(2):
+        await cluster.join()
+        for host in await cluster.settle():
+            async with trio.open_nursery() as clients:
+                for other in cluster.hosts:
+                    if other is not host:
+                        clients.start_soon(keep_taking, other)
+                await trio.sleep(0.05)
+                await host.stop()
+                await trio.sleep(0.1)
+                await host.start()
+                await trio.sleep(0.1)
+                clients.cancel_scope.cancel()
+
+
+@script
+async def member_of_1_0_joins(cluster):
+    decider, other = await cluster.start(2)
+    old = start_as_1_0(cluster, "n2")
+    joiner = await cluster.join()
+    await trio.sleep(1)
+    await race(cluster, "k", decider, other)
+    await joiner.stop()
+    old.clear()
+
+
+@script
+async def cluster_of_1_0_is_upgraded(cluster):
+    """The first view needs no request, so it exists before one of three fails."""
+    old = start_as_1_0(cluster, "n0", "n1", "n2")
+    for _ in range(3):
+        await cluster.join()
+    for host in cluster.hosts:
+        await cluster.take(host, f"before {host.name}")
+        await host.stop()
+        old.remove(host.name)
+        await host.start()
+    await trio.sleep(2)
+    await cluster.hosts[0].kill()
+    await trio.sleep(1)
+    await cluster.take(cluster.hosts[1], "k")
+    await race(cluster, "raced", *cluster.hosts[1:])
+
+
+@script
+async def decider_is_restored_from_a_copy(cluster):
+    decider, other = await cluster.start(2)
+    copy = shutil.copytree(decider.directory, decider.directory.with_name("copy"))
+    await cluster.take(other, "k")
+    await decider.kill()
+    shutil.rmtree(decider.directory)
+    copy.rename(decider.directory)
+    cluster.isolate(decider)
+    decider.launch()
+    await trio.sleep(12)
+    await cluster.swap(decider, "k")
+
+
+@script
+async def lost_decider_is_forgotten(cluster):
+    decider, other = await cluster.start(2)
+    await cluster.take(other, "k")
+    await decider.kill()
+    assert await cluster.swap(other, "k") is None
+    await cluster.forget(other, decider)
+    await trio.sleep(1)
+    await cluster.take(other, "k")
+
+
+@script
+async def late_write_meets_a_counter_and_a_renewal(cluster):
+    """Both would rank at what they replace, which is older than what the replaced decider has written last."""
+    decider, backup, _ = await cluster.start(3)
+    lease = await cluster.call(decider, "kv.put", key=b"lease", value=b"held", if_absent=True)
+    cluster.isolate(decider)
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(lambda: cluster.call(decider, "kv.put", key=b"orders", value=b"x", if_absent=True))
+        nursery.start_soon(
+            lambda: cluster.call(decider, "kv.delete", key=b"lease", if_version=lease["version"])
+        )
+        await until_deciding(cluster, backup)
+    await cluster.next_number(backup)
+    await backup.ask(
+        lambda ref: SetExpiry(ref, "default", b"lease", 1 << 50, cluster.conditions(backup).floor)
+    )
+    cluster.network.heal()
+    await cluster.simulation.until(lambda: decider.digest == backup.digest, "the late writes")
+    items = (await cluster.call(backup, "kv.mget", keys=[b"orders", b"lease"]))["items"]
+    assert [item.get("value") for item in items] == [b"1", b"held"], "C1: a late write has undone a decision"
+
+
+@script
+async def decider_lacks_a_plain_write(cluster):
+    """The write is lost with a link, and the condition on it is the first message on the next one."""
+    decider, other = await cluster.start(2)
+    cluster.isolate(decider)
+    await cluster.simulation.until(lambda: not other.runtime.links.by_id, "the link to close")
+    plain = await cluster.call(other, "kv.put", key=b"own", value=b"1")
+    await cluster.call(decider, "kv.put", key=b"theirs", value=b"1")
+    cluster.network.latency_s = (0.05, 0.05)
+    cluster.network.heal()
+    while isinstance(
+        outcome := await cluster.call(other, "kv.delete", key=b"own", if_version=plain["version"]),
+        RequestError,
+    ):
+        assert outcome.code == "unavailable", "C3: a condition has missed a plain write of its node"
+        await trio.sleep(0.005)
+    assert await cluster.read(other, "own") == (None, None), "C3: a read has missed a decision"
+
+
+async def one_shard(cluster):
+    """Make the clients use a shard with a replica on each of three members. Return those with the first one first."""
+    hosts = await cluster.start(3)
+    created = await cluster.call(hosts[0], "keyspace.create", name="wide", shards=1, replicas=3)
+    assert not isinstance(created, RequestError), created
+    await trio.sleep(2)
+    cluster.keyspace, shards = "wide", hosts[0].runtime.node.shards
+    order = shards.map.assigned((shards.find("wide").id, 0))
+    return sorted(hosts, key=lambda host: order.index(host.runtime.node.node_id))
+
+
+@script
+async def first_replica_of_a_shard_is_cut_off(cluster):
+    first, second, _ = await one_shard(cluster)
+    await race(cluster, "raced", *cluster.hosts)
+    cluster.isolate(first)
+    await trio.sleep(8)
+    await cluster.take(first, "k")
+    assert await cluster.swap(second, "k") is None, "C1: both sides decide"
+    assert first.name in cluster.refusal.message, "C4: the refusal does not name the first replica"
+
+
+@script
+async def shard_is_reassigned_in_a_partition(cluster):
+    first, second, third = await one_shard(cluster)
+    cluster.isolate(first)
+    await trio.sleep(8)
+    root, nodes = (
+        second.runtime.core.components,
+        [host.runtime.node.node_id for host in (second, third, first)],
+    )
+    definition = second.runtime.node.shards.find("wide")
+    Assignments(root, root.sharding.map).store(second.runtime.open_turn(), definition, [nodes])
+    await second.put(b"flush", b"")
+    await trio.sleep(2)
+    await cluster.take(first, "k")
+    await cluster.swap(second, "k")
