@@ -41,6 +41,7 @@ def commands_in(directory: Path) -> dict[str, tuple[list[str], ...]]:
             [sys.executable, "-m", "venv", str(directory / "python")],
             [*pip, "-r", str(HERE / "requirements.txt")],
             *([*older, str(directory / f"python/redis-{it}"), f"redis=={it}"] for it in OLDER_REDIS_PY),
+            [*older, str(directory / "python/arq"), "arq==0.26.3"],  # it requires an older redis-py
         ),
         "node": ([*npm, str(directory / "node")],),
     }
