@@ -7,7 +7,7 @@ from collections.abc import Iterator
 from peernode.protocol.config import ConditionMode
 
 from ...api.api import Api
-from ...api.findings import problem, warning
+from ...api.findings import problem
 from ...responses import ConditionsStatus, NodeFinding
 
 
@@ -23,16 +23,18 @@ def conditions_status(api: Api) -> ConditionsStatus:
 
 
 def check_conditions(api: Api) -> Iterator[NodeFinding]:
-    """Report a missing decider, once a client of this node has needed one since the node started."""
+    """Report what keeps conditions from being decided once, if a client has sent one since this node started."""
     node = api.node
     conditions = api.node.conditions
     now_s = api.now().mono_s
     if not conditions.is_used:
         return
-    if outdated := sorted(map(node.label_of, conditions.election.outdated_members())):
-        text = f"each node decides its own conditions, so two clients can both win, until {outdated[0]} is upgraded"
-        yield warning("conditions", "upgrade", text, "upgrade all members", is_public=True)
-    elif conditions.is_missing(now_s):
+    if outdated := sorted(map(node.label_of, conditions.candidates.outdated_members())):
+        text = (
+            f"two clients can both win a condition until all members are upgraded, and {outdated[0]} is not"
+        )
+        yield problem("conditions", "upgrade", text, f"upgrade {outdated[0]}, or forget it", is_public=True)
+    if conditions.is_missing(now_s):
         cause, remedy = conditions.diagnose(now_s)
         is_strict = node.config.conditions is ConditionMode.STRICT
         effect = (

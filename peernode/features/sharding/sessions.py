@@ -92,7 +92,7 @@ class ShardedRequest:
             return
         mode = mode_of(api, api.node.shards.definitions[shard[0]].name, params)
         decide = "cluster" if mode is ConditionMode.STRICT else mode.value
-        if api.node.conditions.shards.awaits_upgrade or not is_conditional(params):
+        if api.node.conditions.candidates.outdated_members() or not is_conditional(params):
             decide, mode = "", ConditionMode.LOCAL
         call = self._call_for(shard, replace(params, decide=decide or None))
         until_s = trio.current_time() + DECIDER_WAIT_S

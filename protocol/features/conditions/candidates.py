@@ -86,6 +86,10 @@ class Candidates:
             member for member in members if not member.record.witness and self._roster.expects(member.node)
         ]
 
+    def outdated_members(self) -> list[NodeId]:
+        """Return those of `data_members` whose release decides its own conditions."""
+        return [member.node for member in self.data_members() if not is_upgraded(member.record)]
+
     def expected_data_members(self) -> list[NodeId]:
         """Return `data_members`, and those that have been away for so long that they are no longer listed."""
         return sorted({*(member.node for member in self.data_members()), *self._roster.unlisted()})

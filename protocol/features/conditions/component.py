@@ -132,7 +132,7 @@ class Conditions(Component):
 
     def shard_refusal(self, replica: ShardReplica, now_s: float) -> RequestError | None:
         """Return why a local replica of a shard may not decide a condition in the mode `strict`, if it may not."""
-        if self.shards.may_decide(replica) or self.shards.awaits_upgrade:
+        if self.shards.may_decide(replica) or self.candidates.outdated_members():
             return None
         shard = f"shard {replica.shard[1]} of the keyspace {replica.definition.name!r}"
         if absent := self.shards.absent_members(replica.shard, now_s):
@@ -352,7 +352,7 @@ class Conditions(Component):
 
     def _update_role(self, turn: Turn) -> None:
         view, root = self.views.current, self._root
-        self.is_bypassed = self.election.is_founder or bool(self.election.outdated_members())
+        self.is_bypassed = self.election.is_founder or self.election.awaits_upgrade
         is_decider = view is not None and view.decider == self.candidates.me
         if is_decider:
             root.clock.try_observe(self.floor, turn.now)

@@ -59,17 +59,16 @@ class Election:
         self.reset()
         self._supported, self.is_founder = None, False
 
-    def outdated_members(self) -> list[NodeId]:
-        """Return the members whose release makes every node decide its own conditions."""
+    @property
+    def awaits_upgrade(self) -> bool:
+        """Whether every node decides its own conditions: a member's release allows no first view, or the decider has
+        returned to such a release.
+        """
         view, candidates = self._views.current, self._candidates
         if view is None:
-            members = [] if self.is_founder else candidates.data_members()
-            return [member.node for member in members if not is_upgraded(member.record)]
+            return not self.is_founder and bool(candidates.outdated_members())
         record = candidates.record_of(view.decider.node)
-        is_downgraded = (
-            record is not None and not is_upgraded(record) and not candidates.is_lost(view.decider)
-        )
-        return [view.decider.node] if is_downgraded else []
+        return record is not None and not is_upgraded(record) and not candidates.is_lost(view.decider)
 
     def electorate(self) -> set[NodeId]:
         """Return the other members whose consent a favourite needs: the best candidates, and all that are running."""
@@ -116,7 +115,7 @@ class Election:
         A backup comes first, because it can also take over with the consent of its arbiter alone.
         """
         view, candidates = self._views.current, self._candidates
-        if self.outdated_members() or (view is not None and not candidates.is_lost(view.decider)):
+        if self.awaits_upgrade or (view is not None and not candidates.is_lost(view.decider)):
             return None
         if view is not None and view.backup is not None and not candidates.is_lost(view.backup):
             return view.backup.node

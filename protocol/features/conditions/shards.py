@@ -26,7 +26,7 @@ from ..sharding.replicas.local_replicas import LocalReplicas
 from ..sharding.replicas.messages import ReplicaState
 from ..sharding.replicas.replica import ShardReplica
 from ..sharding.replicas.shard_map import ShardMap
-from .candidates import Candidates, is_upgraded
+from .candidates import Candidates
 from .messages import ClaimShards, ShardsGivenUp
 
 CLAIMS_META_KEY = "shard_claims"
@@ -78,11 +78,6 @@ class ShardClaims:
             else self._map.assigned(shard)[:1]
         )
         return [node for node in needed if not self._candidates.is_reachable(node, now_s)]
-
-    @property
-    def awaits_upgrade(self) -> bool:
-        """Whether a member's release can neither claim a shard nor give one up."""
-        return not all(is_upgraded(member.record) for member in self._candidates.data_members())
 
     def review(self, turn: Turn) -> None:
         """Begin the claims that the assignments call for, and take their next step."""

@@ -2,7 +2,7 @@
 
 from msgspec.structs import replace
 
-from peernode.protocol.features.conditions.candidates import Candidates, is_upgraded
+from peernode.protocol.features.conditions.candidates import Candidates
 from peernode.protocol.features.conditions.component import Conditions
 from peernode.protocol.features.conditions.confirmations import Confirmations
 from peernode.protocol.features.conditions.election import Election
@@ -83,11 +83,9 @@ def stops_without_a_handover(patch):
 @caught_by(scripts.member_of_1_0_joins, "C1")
 def old_member_turns_deciding_off(patch):
     """Every node decides alone while any member runs 1.0, even if there is a view."""
-
-    def outdated_members(self):
-        return [member.node for member in self._candidates.data_members() if not is_upgraded(member.record)]
-
-    patch.setattr(Election, "outdated_members", outdated_members)
+    patch.setattr(
+        Election, "awaits_upgrade", property(lambda self: bool(self._candidates.outdated_members()))
+    )
 
 
 @caught_by(scripts.cluster_of_1_0_is_upgraded, "C4")

@@ -39,8 +39,10 @@ def shard_refusal(
     api = session.context.api
     if command.name not in MAY_BE_CONDITIONAL or database.shard is None:
         return ""
-    api.node.conditions.is_used = True
-    refusal = api.node.conditions.shard_refusal(database.shard.replica, session.context.now_s)
-    if refusal is None or mode_of(api, database.name) is not ConditionMode.STRICT:
+    conditions = api.node.conditions
+    refusal = conditions.shard_refusal(database.shard.replica, session.context.now_s)
+    if (refusal is None and conditions.is_used) or not must_be_decided(session, command, arguments):
         return ""
-    return routing_error(refusal) if must_be_decided(session, command, arguments) else ""
+    mode = mode_of(api, database.name)
+    conditions.is_used |= mode is not ConditionMode.LOCAL
+    return routing_error(refusal) if refusal is not None and mode is ConditionMode.STRICT else ""
