@@ -66,6 +66,7 @@ NODE_LOCAL = ACTION._replace(is_node_local=True)
 NODE_QUERY = QUERY._replace(is_node_local=True)
 BLOB_ACTION = NODE_LOCAL._replace(needs_keys=True, http_alternative=USE_SOCKET)
 BLOB_QUERY = BLOB_ACTION._replace(is_read_only=True)
+SCAN_OF_CUT = NODE_LOCAL._replace(needs_keys=True, http_alternative=USE_SOCKET)
 ADMIN = MethodSpec()
 ADMIN_QUERY = ADMIN._replace(is_read_only=True)
 
@@ -134,6 +135,8 @@ METHOD_TABLE = {
     "keyspace.drop": ADMIN.handled_by("admin.keyspace.drop"),
     "keyspace.vouch": ADMIN.handled_by("admin.keyspace.vouch"),
     "txn.commit": WRITE.handled_by("api.data.txn.commit"),
+    "cut.open": SCAN_OF_CUT.handled_by("api.data.cuts.open_cut"),
+    "cut.read": SCAN_OF_CUT.handled_by("api.data.cuts.read_cut"),
     "txn.status": QUERY.handled_by("admin.txn_status.status"),
     "txn.list": QUERY.handled_by("admin.txn_status.list_doubtful"),
     "lock.acquire": NODE_LOCAL.handled_by("features.locks.methods.acquire", needs_keys=True),

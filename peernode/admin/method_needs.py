@@ -16,6 +16,7 @@ from ..api.access.needs import ADMIN_STATUS, READ_ALL_KEYS, READ_STATUS, key_nee
 from ..api.access.reserved_topics import BRIDGE_TOPICS, publish_needs
 from ..api.api import Api
 from ..api.data.conflicts import KvConflicts, KvResolve
+from ..api.data.cuts import CutOpen
 from ..api.data.kv import KvPut, MputItem
 from ..api.data.scan import KvScan
 from ..api.data.ttl_cache_methods import CacheInvalidate
@@ -103,6 +104,12 @@ def _new_keyspace(api: Api, params: KeyspaceCreate) -> Needs:
 def _transaction(api: Api, params: TxnCommit) -> Needs:
     writes = [key_need(api, WRITE, write.keyspace, _written_prefix(write)) for write in params.writes]
     return writes + [key_need(api, READ, check.keyspace, check.key) for check in params.checks]
+
+
+def _cut(api: Api, params: CutOpen) -> Needs:
+    if params.hold or params.keyspaces is None:
+        return [READ_ALL_KEYS]
+    return [key_need(api, READ, name, params.prefix) for name in params.keyspaces]
 
 
 def _lock(api: Api, params: LockAcquire | LockRelease) -> Needs:
@@ -204,6 +211,8 @@ METHOD_NEEDS: dict[str, NeedsRule] = {
     "keyspace.keep": _keyspace(ADMIN),
     "keyspace.drop": _keyspace(ADMIN),
     "txn.commit": _transaction,
+    "cut.open": _cut,
+    "cut.read": _always(),  # it works only for the connection's own cut
     "txn.status": _always(ADMIN_STATUS),
     "txn.list": _always(ADMIN_STATUS),
     "lock.acquire": _lock,

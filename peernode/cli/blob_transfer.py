@@ -64,9 +64,12 @@ class KeyspaceSaver:
         else:
             self._add_line(item, read_ms)
 
-    def add_exactly(self, item: BlobKey) -> None:
+    def add_exactly(self, item: Item | CollectionPart | BlobKey) -> None:
         """Write a key with its blobs now. A later value of the key is no substitute for one that cannot be read."""
-        self._save_key(item, None, READ_ATTEMPTS_MAX)
+        if isinstance(item, BlobKey):
+            self._save_key(item, None, READ_ATTEMPTS_MAX)
+        else:
+            self._add_line(item, None)
 
     def finish(self) -> None:
         """Write the keys that name blobs. A value whose blob cannot be read is reported as a failure."""

@@ -9,7 +9,7 @@ from itertools import takewhile
 
 from ..bridges.sql_keep.backups import ConsistentCopy, is_file_key, prepare_restore
 from ..bridges.sql_keep.later_versions import deleted_tail
-from ..bridges.sql_keep.shared.page_store import BASE_KEY, HEAD_KEY, PageStore, unpack_head
+from ..bridges.sql_keep.shared.page_store import BASE_KEY, HEAD_KEY, FileHead, PageStore, unpack_head
 from ..bridges.sql_keep.shared.sent_format import IMAGE_PREFIX, unpack_image
 from ..bridges.sql_keep.shared.sent_store import SentStore
 from ..client import Client, Item, NewItem, NotAllowed, PeernodeError
@@ -19,14 +19,18 @@ from .formats.jsonl import BlobKey, ParsedLine
 from .transfer_summary import TransferSummary
 
 
+def read_head(node: Client, keyspace: str) -> FileHead | None:
+    """Return the head of the database in a coordinated keyspace, or None if it has no database."""
+    first = next(iter(node.scan(HEAD_KEY, keyspace=keyspace, damaged=[])), None)
+    return unpack_head(first.value) if first and first.key == HEAD_KEY else None
+
+
 def save_database(node: Client, keyspace: str, saver: KeyspaceSaver, report: TransferSummary) -> bool:
     """Save one version of the database in a coordinated keyspace. Return False if the caller must save all keys.
 
     That is so if the keyspace has no database, or if the database is incomplete, which is reported.
     """
-    first = next(iter(node.scan(HEAD_KEY, keyspace=keyspace, damaged=[])), None)
-    head = unpack_head(first.value) if first and first.key == HEAD_KEY else None
-    if head is None:
+    if (head := read_head(node, keyspace)) is None:
         return False
     reason = "its first copy is not complete yet"
     if head.is_whole and not (reason := save_version(PageStore(node, keyspace), saver)):

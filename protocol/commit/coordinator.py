@@ -517,7 +517,7 @@ class Coordinator:
         """Report success for a request that was already committed through another node.
 
         Written values that are missing locally are fetched first, because the client may next read them from this
-        node or present this node's session token to another.
+        node or present this node's session token to another. If that fails, the client is told to retry.
         """
         full_keys = [change.full_key for change in active.task.changes]
         stale_keys = [
@@ -525,17 +525,19 @@ class Coordinator:
         ]
 
         def done(turn: Turn, result: QuorumResult | None) -> None:
-            if result is not None:
-                for full_key, current in result.values.items():
-                    if self._local_value(full_key).timestamp < current.timestamp:
-                        self._committed_store.record(turn, full_key, current.value, current.timestamp)
+            if result is None:
+                reply(turn, active.task.ref, InDoubt(header.txid))
+                return
+            for full_key, current in result.values.items():
+                if self._local_value(full_key).timestamp < current.timestamp:
+                    self._committed_store.record(turn, full_key, current.value, current.timestamp)
             reply(turn, active.task.ref, TxnCommitted(header.txid, header.timestamp))
 
         self._finish_task(turn, active)
         if stale_keys:
             self._reads.read(turn, stale_keys, active.deadline_s, done)
         else:
-            done(turn, None)
+            reply(turn, active.task.ref, TxnCommitted(header.txid, header.timestamp))
 
     def _finish_task(self, turn: Turn, active: ActiveTask) -> None:
         active.is_answered = True

@@ -280,6 +280,30 @@ class CloseResponse(Payload, frozen=True, tag=21):
     values: Values
 
 
+RoundId = tuple[Counter, Counter]
+"""The run of the requesting node, and its number for the round."""
+VoteMark = tuple[Counter, Counter]
+"""The run of a voter, and the number of its YES votes in a keyspace during that run."""
+
+
+class ReportRequest(Payload, frozen=True, tag=22):
+    """Asks a voter for a `Report`. It also starts the sender's hold if `hold` is true, and ends it if false."""
+
+    round_id: RoundId
+    voter_group: VoterGroup
+    hold: bool | None
+
+
+class Report(Payload, frozen=True, tag=23):
+    """Describes a voter's data, as in `StateResponse`, once the YES votes up to `mark` are decided."""
+
+    round_id: RoundId
+    voter_group: VoterGroup
+    mark: VoteMark
+    heads: Heads
+    values: Values
+
+
 Step = (
     Prepare
     | Vote
@@ -302,6 +326,8 @@ Step = (
     | EpochEnded
     | CloseRequest
     | CloseResponse
+    | ReportRequest
+    | Report
 )
 
 
@@ -321,7 +347,7 @@ NoVoteReason = Literal["conflict", "stale", "locked", "repeated", "ballot", "epo
 
 - conflict: a key has a newer version than the transaction read, or a value that the read has missed
 - stale: the transaction's timestamp is not above that of a key it writes, or is closed
-- locked: another transaction holds a conflicting lock
+- locked: another transaction holds a conflicting lock, or the keyspace is held for a cut
 - repeated: another transaction has the same request id
 - ballot: the voter has already promised a higher ballot
 - epoch: the voters have been replaced

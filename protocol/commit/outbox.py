@@ -20,6 +20,7 @@ from .messages import (
     Prepare,
     ReadRequest,
     ReadResponse,
+    Report,
     StateResponse,
     StatusResponse,
     Step,
@@ -137,7 +138,7 @@ def max_step_bytes(step: Step) -> int:
         return 512 + sum(len(op.key) + len(op.value or b"") + 32 for ops in step.ops for op in ops)
     if isinstance(step, StatusResponse):
         return 64 + 1024 * len(step.states) + sum(len(key) for state in step.states for _, key in state.keys)
-    if isinstance(step, StateResponse | CloseResponse):
+    if isinstance(step, StateResponse | CloseResponse | Report):
         values = sum(len(key) + len(value or b"") + 32 for key, _, value in step.values)
         commits = len(step.commits) if isinstance(step, StateResponse) else 0
         return 512 + 512 * commits + 64 * len(step.heads) + values

@@ -362,6 +362,10 @@ class Keyspaces:
         definition = self._by_id.get(keyspace)
         return definition is not None and len(definition.voters) > 0
 
+    @property
+    def has_any_voters(self) -> bool:
+        return any(definition.voters for definition in self._by_id.values())
+
     def is_stored_on_witnesses(self, keyspace: int) -> bool:
         """Return whether witnesses (voters without a full replica) store the entries of a keyspace.
 

@@ -77,10 +77,16 @@ class VersionVector:
 
     def begin_lineage(self, turn: Turn, lineage: int) -> None:
         """Switch to a new lineage (writer id), which must be unused, and restart sequence numbers at 1."""
-        self.origin = (self.origin[0], lineage)
-        self.next_seq = 1
+        self.switch_lineage(lineage)
         self._commits.of(turn)
         turn.stage(MetaRow(LINEAGE_META_KEY, lineage.to_bytes(8, "big")))
+
+    def switch_lineage(self, lineage: int) -> None:
+        """Do what `begin_lineage` does, but leave it to the caller to store the lineage."""
+        if self.origin not in self.staged_coverage:
+            self.origins_ahead.pop(self.origin, None)
+        self.origin = (self.origin[0], lineage)
+        self.next_seq = 1
 
     @property
     def own_head(self) -> int:

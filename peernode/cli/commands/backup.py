@@ -26,6 +26,7 @@ from ...responses import CaughtUp
 from .. import argument_parsers
 from ..blob_transfer import KeyspaceSaver
 from ..catch_up import awaited_parts, catch_up, describe, report_gaps, require_all
+from ..cut import Cut
 from ..formats.backup_file import (
     INCOMPLETE_BACKUP,
     BackupWriter,
@@ -45,7 +46,7 @@ from ..formats.jsonl import (
 from ..formats.node_archive import is_node_archive
 from ..formats.restore_keyspaces import create_missing
 from ..global_options import Context, client_command
-from ..kept_databases import restorable_lines, save_database, save_sent_database
+from ..kept_databases import read_head, restorable_lines, save_database, save_sent_database
 from ..manual_restore import ManualRestore
 from ..output import printable
 from ..restore_selection import Selection
@@ -53,7 +54,6 @@ from ..transfer_summary import TransferSummary
 from .conflicts import fill_in_values
 from .import_export import (
     DEFAULT_KEYSPACE,
-    LOCKS_KEYSPACE,
     AdvanceProgress,
     check_store,
     damaged_key_text,
@@ -64,7 +64,9 @@ from .import_export import (
     sharded_names,
     store_info,
     translate_os_errors,
+    user_keyspaces,
     write_all,
+    write_lines,
 )
 
 DATABASE_SAVERS = {"coordinated": save_database, "lww": save_sent_database}
@@ -98,13 +100,14 @@ def backup(context: Context, target: str, is_partial: bool, identity: bool) -> i
     The backup first waits until it can read everything that the reachable members hold, and names the members that
     it cannot reach. If a shard is unavailable or writes do not arrive, no FILE is written unless you pass --partial.
 
-    A backup is not a point-in-time snapshot. A key that is written during the backup may have its old or its new
-    value, and keys that are written together may be only partly included. For a consistent snapshot, stop the
-    writers first. A database of `sql keep` is saved consistently even while it is written.
+    All `coordinated` and `primary` keyspaces are saved as of one moment, so FILE has all of a transaction or none of
+    it. Their writers pause briefly for that, at most for a second at a time. A database of `sql keep` is saved as of
+    a moment of its own. In other keyspaces, a key that is written during the backup has its old or its new value.
 
-    Exit code 1 means that data is missing from FILE, as listed. If it is damaged on this node's disk, use --node to
-    back up another node. The node checks its database first, and so does each member that serves a shard for the
-    backup. If damage may have hidden or lost keys, no FILE is written.
+    Exit code 1 means that data is missing from FILE, or that too few voters of a keyspace took part, as listed. If
+    data is damaged on this node's disk, use --node to back up another node. The node checks its database first, and
+    so does each member that serves a shard for the backup. If damage may have hidden or lost keys, no FILE is
+    written.
 
     With --identity, FILE is instead a tar archive with a point-in-time copy of this node, for `restore --identity`.
     Run that command on the node's machine, as root or as the daemon's user. The archive contains the node's private
@@ -134,17 +137,6 @@ def backup(context: Context, target: str, is_partial: bool, identity: bool) -> i
         sharded = sharded_names(node)
         check_store(node, sharded, is_fresh=True, is_partial=is_partial)
         time_ms = cluster_clock(node)
-        candidates = [
-            keyspace
-            for keyspace in node.keyspaces()
-            if keyspace["name"] not in (DEFAULT_KEYSPACE, LOCKS_KEYSPACE)
-        ]
-        keyspaces = restorable_keyspaces(candidates, report)
-        database_savers = {
-            keyspace["name"]: DATABASE_SAVERS.get(keyspace["policy"])
-            for keyspace in keyspaces
-            if keyspace["name"] not in sharded
-        }
         length = partial(int, store_info(node)["keys"])
         with (
             report.printing_skipped(output),
@@ -152,7 +144,16 @@ def backup(context: Context, target: str, is_partial: bool, identity: bool) -> i
             progress(output, "backing up", length) as step,
             # A blob must stay until it is saved, even if its key is overwritten after the scan.
             Blobs(node).pinned() if store_info(node).get("has_blobs") else nullcontext(),
+            closing(Cut(node, report)) as cut,
         ):
+            cut.take(None, skip=kept_databases(node))
+            keyspaces = restorable_keyspaces(user_keyspaces(node), report)
+            in_cut = {keyspace["name"] for keyspace in keyspaces if cut.includes(keyspace)}
+            database_savers = {
+                keyspace["name"]: DATABASE_SAVERS.get(keyspace["policy"])
+                for keyspace in keyspaces
+                if keyspace["name"] not in sharded
+            }
             writer = BackupWriter(file, store_info(node), time_ms())
             for keyspace in keyspaces:
                 if keyspace["defined"]:
@@ -169,6 +170,9 @@ def backup(context: Context, target: str, is_partial: bool, identity: bool) -> i
                 with closing(
                     KeyspaceSaver(context, node, name, writer.add_line, report, time_ms=time_ms)
                 ) as saver:
+                    if name in in_cut:
+                        write_lines(saver, cut.items(name), step, is_exact=True)
+                        continue
                     save = database_savers.get(name)
                     is_database_saved = save is not None and save(node, name, saver, report)
                     for requested_ms, page in scan:
@@ -184,15 +188,33 @@ def backup(context: Context, target: str, is_partial: bool, identity: bool) -> i
             recheck_shards(node, sharded, is_partial=is_partial)
             report_gaps(caught_up, report)
             has_users = store_info(node).get("has_users", False)
-            writer.finish(report.count, has_users=has_users, is_partial=report.exit_code(strict=False) != 0)
+            writer.finish(
+                report.count,
+                has_users=has_users,
+                is_partial=report.exit_code(strict=False) != 0,
+                torn=sorted(cut.failed),
+            )
     count = 1 + len(keyspaces)
     report.extra_fields |= {"keyspaces": count, "one_moment": False}
     report.notes += [USERS_LEFT_OUT] if has_users else []
+    if cut.keyspaces:
+        report.notes.append(f"saved as of one moment: {printable(', '.join(cut.keyspaces).encode())}")
     report.notes.append(
         f"{count} keyspace{'s' * (count > 1)}; writes made during the backup may or may not be included"
     )
     report.show(output, sys.stderr if target == "-" else sys.stdout)
     return report.exit_code(strict=False)
+
+
+def kept_databases(node: Client) -> list[str]:
+    """Return the coordinated keyspaces of `sql keep`, whose databases have consistent versions of their own."""
+    return [
+        keyspace["name"]
+        for keyspace in user_keyspaces(node)
+        if keyspace["policy"] == "coordinated"
+        and not keyspace["conflict"]
+        and read_head(node, keyspace["name"])
+    ]
 
 
 def timestamped_pages(
@@ -384,6 +406,9 @@ def restore(
         report.notes.append(USERS_LEFT_OUT)
     if trailer.get("partial"):
         report.notes.append(INCOMPLETE_BACKUP)
+    if isinstance(torn := trailer.get("torn"), list):
+        names = printable(", ".join(map(str, torn)).encode(errors="replace"))
+        report.notes.append(f"the backup may have only a part of a transaction in: {names}")
     if stats.created:
         report.notes.append(f"created {', '.join(printable(name.encode()) for name in stats.created)}")
     if kept := unchanged - settled - sum(restore.withheld + restore.failed for restore in manual.values()):

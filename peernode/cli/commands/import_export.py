@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import sys
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from contextlib import closing, contextmanager, nullcontext
+from contextlib import ExitStack, closing, contextmanager, nullcontext
 from functools import partial
 from itertools import groupby
 from os import fsencode
@@ -17,6 +17,7 @@ import click
 
 from ...client import Client, Conflict, Item, NewItem, PeernodeError
 from ...client.answers import Keyspace
+from ...client.blobs import Blobs
 from ...client.bulk import limit_error, put_batches
 from ...client.calls.requests import RpcRequest
 from ...client.transport.channel import Channel
@@ -25,6 +26,7 @@ from .. import argument_parsers
 from ..blob_transfer import BlobLoader, KeyInterceptor, KeyspaceSaver
 from ..catch_up import catch_up, report_gaps, require_all
 from ..collection_paging import write_missing_parts, write_parts
+from ..cut import Cut
 from ..formats.detect import FORMAT_DESCRIPTIONS, FORMATS, ImportSource, open_source
 from ..formats.directory import DirectoryWriter, Skipped, reason_of
 from ..formats.jsonl import (
@@ -282,12 +284,12 @@ def export_keys(
     By default, only the default keyspace is exported, and a notice lists other keyspaces that contain keys. With
     --all-keyspaces, each line names its keyspace, and `kv import` writes the key back to that keyspace.
 
-    An export is read page by page, and is not a point-in-time snapshot. A key that is written during the export may
-    have its old or its new value, and keys that are written together may be only partly included. For a consistent
-    snapshot, stop the writers first.
+    `coordinated` and `primary` keyspaces are exported as of one moment, as by `peernode backup`. For a user without
+    the grant to read all keyspaces, that needs a pause between their writes. In other keyspaces, a key that is
+    written during the export has its old or its new value.
 
     Exit code 0 means that everything was exported, except for skipped keys. Exit code 1 means that something could
-    not be read or written.
+    not be read or written, or that a keyspace could not be read as of one moment.
 
     \b
     peernode kv export ./config --prefix config/
@@ -300,8 +302,13 @@ def export_keys(
         raise click.UsageError(
             "--all-keyspaces requires FILE.jsonl or -, and cannot be combined with --keyspace"
         )
-    with translate_os_errors(target), context.connect() as node:
-        if is_whole or may_read_all(node):
+    with (
+        translate_os_errors(target),
+        context.connect() as node,
+        closing(Cut(node, report)) as cut,
+        ExitStack() as pins,
+    ):
+        if reads_all := is_whole or may_read_all(node):
             sharded = sharded_names(node, keyspace) if is_whole or keyspace is not None else []
             caught_up = catch_up(node, output, sharded)
             require_all(caught_up, "try again later, or use another node with --node")
@@ -315,17 +322,23 @@ def export_keys(
             report.notes.append(
                 "the database was not checked for lost keys; that needs: read --all-keyspaces"
             )
+        if is_whole or keyspace not in (None, DEFAULT_KEYSPACE):
+            if reads_all and store_info(node).get("has_blobs"):
+                pins.enter_context(Blobs(node).pinned())
+            cut.take(None if keyspace is None else [keyspace], prefix=fsencode(prefix), may_hold=reads_all)
         corrupt_keys: list[bytes] = []
         names = (
             [keyspace]
             if keyspace is not None
-            else keyspaces_to_export(node, fsencode(prefix), report, all_keyspaces=is_whole)
+            else keyspaces_to_export(node, fsencode(prefix), report, cut, all_keyspaces=is_whole)
         )
         length = partial(expected_key_count, node, prefix, keyspace)
         scans = (
             (
                 name,
-                fill_in_values(
+                cut.items(name)
+                if name is not None and name in cut.keyspaces
+                else fill_in_values(
                     node,
                     node.scan(fsencode(prefix), keyspace=name, damaged=corrupt_keys, after=token),
                     name,
@@ -341,7 +354,7 @@ def export_keys(
                         saver = KeyspaceSaver(
                             context, node, name, file.write, report, names_keyspace=is_whole
                         )
-                        write_lines(saver, items, step)
+                        write_lines(saver, items, step, is_exact=name in cut.keyspaces)
                     file.flush()
                     recheck_shards(node, sharded)
             else:
@@ -400,7 +413,7 @@ def is_jsonl_path(target: str) -> bool:
 
 
 def keyspaces_to_export(
-    node: Client, prefix: bytes, report: TransferSummary, *, all_keyspaces: bool
+    node: Client, prefix: bytes, report: TransferSummary, cut: Cut, *, all_keyspaces: bool
 ) -> Sequence[str | None]:
     """Return the keyspaces to export when --keyspace is not given. None stands for the default one.
 
@@ -409,6 +422,9 @@ def keyspaces_to_export(
     """
     others = keyspaces_with_keys(node, prefix)
     if all_keyspaces:
+        # Which of the keyspaces with voters have keys is decided by the cut, and not by their present state.
+        scanned = {one["id"] for one in others if not cut.includes(one)}
+        others = [one for one in user_keyspaces(node) if one["id"] in scanned or cut.has_keys(one["name"])]
         restorable = restorable_keyspaces(others, report)
         for keyspace in restorable:
             if keyspace["policy"] != "lww" or keyspace.get("placement"):
@@ -434,9 +450,14 @@ def create_options(keyspace: Keyspace) -> str:
     return f"--shards {placement['shards']} --replicas {placement['replicas']}{rules}"
 
 
+def user_keyspaces(node: Client) -> list[Keyspace]:
+    """Return all keyspaces except `default` and `locks`."""
+    return [one for one in node.keyspaces() if one["name"] not in (DEFAULT_KEYSPACE, LOCKS_KEYSPACE)]
+
+
 def keyspaces_with_keys(node: Client, prefix: bytes) -> list[Keyspace]:
     """Return the keyspaces that may hold keys with `prefix`, except `default` and `locks`."""
-    candidates = [one for one in node.keyspaces() if one["name"] not in (DEFAULT_KEYSPACE, LOCKS_KEYSPACE)]
+    candidates = user_keyspaces(node)
     params = {"prefix": prefix, "limit": 1, "skip_damaged": True}
     pages = node.call_many([("kv.scan", {**params, "keyspace": one["name"]}) for one in candidates])
     return [one for one, page in zip(candidates, pages, strict=True) if may_hold_keys(one, page)]
@@ -471,11 +492,17 @@ def restorable_keyspaces(keyspaces: list[Keyspace], report: TransferSummary) -> 
 
 
 def write_lines(
-    saver: KeyspaceSaver, items: Iterable[Item | CollectionPart | BlobKey], step: AdvanceProgress
+    saver: KeyspaceSaver,
+    items: Iterable[Item | CollectionPart | BlobKey],
+    step: AdvanceProgress,
+    *,
+    is_exact: bool,
 ) -> None:
+    """Save all items. Unless `is_exact`, a key whose blob is gone is saved with its later value."""
+    add = saver.add_exactly if is_exact else saver.add
     with closing(saver):
         for item in items:
-            saver.add(item)
+            add(item)
             step(not isinstance(item, CollectionPart) or item.number == 1)
         saver.finish()
 

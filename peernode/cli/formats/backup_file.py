@@ -24,7 +24,7 @@ import json
 import os
 import sys
 import zlib
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from hashlib import sha256
 from io import BufferedWriter
@@ -121,11 +121,15 @@ class BackupWriter:
         self._digest.update(content)
         self._file.write(content)
 
-    def finish(self, keys: int, *, has_users: bool = False, is_partial: bool = False) -> None:
-        """Write the trailer. It records whether users or data were left out, so that a restore can say so."""
-        left_out = {
-            name: True for name, is_so in (("had_users", has_users), ("partial", is_partial)) if is_so
-        }
+    def finish(
+        self, keys: int, *, has_users: bool = False, is_partial: bool = False, torn: Sequence[str] = ()
+    ) -> None:
+        """Write the trailer. It records whether users or data were left out, so that a restore can say so.
+
+        `torn` names the keyspaces that may have only a part of a transaction.
+        """
+        flags = {"had_users": has_users, "partial": is_partial, "torn": torn}
+        left_out = {name: value for name, value in flags.items() if value}
         self._file.write(
             encode_line({"backup": "end", "keys": keys, **left_out, "sha256": self._digest.hexdigest()})
         )

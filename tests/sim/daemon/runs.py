@@ -146,7 +146,7 @@ async def write_default_keyspace(host: Host, workload: Workload) -> None:
 async def form_cluster(simulation: Simulation, hosts: list[Host], policy: str) -> None:
     first, *others = hosts
     await first.start()
-    ticket = await first.ticket(uses=len(others))
+    ticket = await first.ticket(uses=max(1, len(others)))
     for host in others:
         await host.start(ticket)
     await simulation.until(lambda: all_alive(hosts), "all to be alive")

@@ -1,0 +1,142 @@
+"""Rounds: asks the voters of several groups for reports, until a majority of each has given one that counts."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from itertools import chain
+
+from ...config import Config
+from ...core.turn import Turn
+from ...types import NodeId
+from ..interfaces import CommittedStore, Timers
+from ..messages import Report, ReportRequest, RoundId, Values, VoteMark
+from ..outbox import StepOutbox
+from ..transaction import VoterGroup, majority
+from .holds import HOLD_MAX_S
+
+Voters = Mapping[VoterGroup, tuple[NodeId, ...]]
+Marks = dict[VoterGroup, dict[NodeId, VoteMark]]
+
+
+class Round:
+    """One request to each of `voters`. `on_done` is called once, when the round has succeeded or failed.
+
+    A report counts once this node has the data that it describes. If the round `confirms` the marks of an earlier
+    one, a report counts if it repeats its sender's mark instead, and any other mark ends the round.
+    """
+
+    def __init__(
+        self,
+        voters: Voters,
+        on_done: Callable[[Turn, Round], None],
+        hold: bool | None = None,
+        confirms: Marks | None = None,
+    ) -> None:
+        self.voters, self.on_done = voters, on_done
+        self.hold, self.confirms = hold, confirms
+        self.marks: Marks = {group: {} for group in voters}
+        """The marks of the reports that count."""
+        self.lacking = set(voters)
+        """The groups because of which the round has not succeeded."""
+        self.uncovered: dict[tuple[VoterGroup, NodeId], Report] = {}
+        """The reports whose data has yet to arrive."""
+
+    def count(self, sender: NodeId, report: Report) -> None:
+        group = report.voter_group
+        self.marks[group][sender] = report.mark
+        if len(self.marks[group]) >= majority(len(self.voters[group])):
+            self.lacking.discard(group)
+
+    def awaits(self, group: VoterGroup, node: NodeId) -> bool:
+        is_asked = node in self.voters.get(group, ())
+        return is_asked and node not in self.marks[group] and (group, node) not in self.uncovered
+
+
+class Rounds:
+    """Runs this node's rounds.
+
+    `can_report` returns whether a member's version has `ReportRequest`. One that lacks it counts as absent.
+    `apply_values` stages the values that a voter has sent.
+    """
+
+    def __init__(
+        self,
+        config: Config,
+        run: int,
+        committed_store: CommittedStore,
+        outbox: StepOutbox,
+        timers: Timers,
+        can_report: Callable[[NodeId], bool],
+        apply_values: Callable[[Turn, int, Values], None],
+    ) -> None:
+        self._config = config
+        self._run, self._counter = run, 0
+        self._store = committed_store
+        self._outbox = outbox
+        self.timers = timers
+        self._can_report = can_report
+        self._apply_values = apply_values
+        self._running: dict[RoundId, Round] = {}
+
+    def begin(self, turn: Turn, current: Round) -> None:
+        self._counter += 1
+        round_id = self._run, self._counter
+        self._running[round_id] = current
+        timeout_s = HOLD_MAX_S + self._outbox.transit_s(chain(*current.voters.values()))
+        self._poll(turn, round_id, turn.now.mono_s + timeout_s)
+
+    def on_report(self, turn: Turn, sender: NodeId, step: Report) -> None:
+        current, group = self._running.get(step.round_id), step.voter_group
+        if current is None or not current.awaits(group, sender):
+            return
+        if current.confirms is None:
+            self._apply_values(turn, group[0], step.values)
+            current.uncovered[group, sender] = step
+        elif current.confirms[group].get(sender) == step.mark:
+            current.count(sender, step)
+        elif sender in current.confirms[group]:
+            current.lacking = {group}
+            self._finish(turn, step.round_id)
+
+    def finish_due(self, turn: Turn) -> bool:
+        """Count the reports whose data has arrived, and end the rounds that are complete. Return whether any was."""
+        if not self._running:
+            return False
+        for current in self._running.values():
+            for (group, sender), report in list(current.uncovered.items()):
+                if self._store.covers(report.heads):
+                    current.count(sender, current.uncovered.pop((group, sender)))
+                else:
+                    turn.flush_now()
+        due = [round_id for round_id, current in self._running.items() if not current.lacking]
+        for round_id in due:
+            self._finish(turn, round_id)
+        return bool(due)
+
+    def on_commit_failed(self, turn: Turn) -> None:
+        """Fail all rounds, because the values of their reports may be lost."""
+        for round_id, current in list(self._running.items()):
+            current.lacking = set(current.voters)
+            self._finish(turn, round_id)
+
+    def _poll(self, turn: Turn, round_id: RoundId, until_s: float) -> None:
+        if (current := self._running.get(round_id)) is None:
+            return
+        if turn.now.mono_s >= until_s:
+            self._finish(turn, round_id)
+            return
+        for group, voters in current.voters.items():
+            request = ReportRequest(round_id, group, current.hold)
+            for voter in voters:
+                if current.awaits(group, voter) and self._can_report(voter):
+                    self._outbox.send(voter, request)
+        self.timers.after(
+            turn.now,
+            self._config.read_retry_s,
+            lambda turn: self._poll(turn, round_id, until_s),
+            unless=lambda: round_id not in self._running,
+        )
+
+    def _finish(self, turn: Turn, round_id: RoundId) -> None:
+        current = self._running.pop(round_id)
+        current.on_done(turn, current)
