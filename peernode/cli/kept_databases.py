@@ -9,7 +9,8 @@ from itertools import takewhile
 
 from ..bridges.sql_keep.backups import ConsistentCopy, is_file_key, prepare_restore
 from ..bridges.sql_keep.later_versions import deleted_tail
-from ..bridges.sql_keep.shared.page_store import BASE_KEY, HEAD_KEY, FileHead, PageStore, unpack_head
+from ..bridges.sql_keep.shared.page_checksums import FileHead
+from ..bridges.sql_keep.shared.page_store import BASE_KEY, HEAD_KEY, PageStore, unpack_head
 from ..bridges.sql_keep.shared.sent_format import IMAGE_PREFIX, unpack_image
 from ..bridges.sql_keep.shared.sent_store import SentStore
 from ..client import Client, Item, NewItem, NotAllowed, PeernodeError

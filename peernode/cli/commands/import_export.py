@@ -326,6 +326,8 @@ def export_keys(
             if reads_all and store_info(node).get("has_blobs"):
                 pins.enter_context(Blobs(node).pinned())
             cut.take(None if keyspace is None else [keyspace], prefix=fsencode(prefix), may_hold=reads_all)
+            if not cut.keyspaces:
+                pins.close()
         corrupt_keys: list[bytes] = []
         names = (
             [keyspace]

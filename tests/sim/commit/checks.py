@@ -12,6 +12,8 @@
 - C9: Enough requests complete: 30 % during the faults, 80 % afterwards (runs.py).
 - C10: An epoch has at most one successor, whose voters complete their state transfer. C1 to C7 hold across epochs.
 
+backups.py adds the invariants of backups.
+
 Chosen values are computed from the durable state of the disks, never from what the nodes report.
 """
 
@@ -83,6 +85,7 @@ class InvariantChecker:
         self._outcomes: dict[TxnId, bool] = {}
         self._acknowledged: dict[TxnId, tuple[float, float]] = {}
         self._snapshots: list[Event] = []
+        self._backups: list[Event] = []
         self._values_read: list[tuple[FullKey, VersionedValue]] = []
         self._by_request: dict[bytes, TxnId] = {}
         self._rejected: set[bytes] = set()
@@ -214,6 +217,12 @@ class InvariantChecker:
         self._values_read += values.items()
         timestamps = {full_key: value.timestamp for full_key, value in values.items()}
         self._snapshots.append(Event(f"read at {now_s:.3f}", began_s, now_s, timestamps, {}))
+
+    def on_backup(self, began_s: float, now_s: float, values: dict[FullKey, VersionedValue]) -> None:
+        """Record the keys of a backup, without the keyspaces that it has reported as left out."""
+        self._values_read += values.items()
+        timestamps = {full_key: value.timestamp for full_key, value in values.items()}
+        self._backups.append(Event(f"backup at {now_s:.3f}", began_s, now_s, timestamps, {}))
 
     def on_rejected(self, request: bytes | None) -> None:
         """Record a final rejection: the request has not committed and must never commit."""
@@ -354,3 +363,5 @@ class InvariantChecker:
             events.append(Event(format_txid(txid), began_s, ended_s, reads, writes))
         cycle = find_cycle(events)
         require(cycle is None, f"C5: no order fits {' before '.join(event.name for event in cycle or [])}")
+        cycle = find_cycle([*events, *self._backups]) if self._backups else None
+        require(cycle is None, f"B1: no order fits {' before '.join(event.name for event in cycle or [])}")

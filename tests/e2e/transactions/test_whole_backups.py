@@ -1,0 +1,129 @@
+"""Backups and exports hold whole transactions, while three daemons coordinate transfers between two keyspaces."""
+
+from __future__ import annotations
+
+import json
+import threading
+from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import contextmanager, suppress
+from pathlib import Path
+from random import Random
+
+import pytest
+
+from peernode.client import Conflict
+
+from ..harness.daemons import Daemon, Daemons
+from ..harness.wrong_clock import Clock
+
+KEYSPACES = ("bank", "savings")
+ACCOUNTS = 1500
+"""The accounts in each keyspace, which take two pages."""
+TOTAL = 100 * ACCOUNTS * len(KEYSPACES)
+
+
+def open_bank(daemon: Daemon) -> None:
+    with daemon.connect() as node:
+        for keyspace in KEYSPACES:
+            node.create_keyspace(keyspace, "coordinated")
+            node.put_many({f"{number:04}": "100" for number in range(ACCOUNTS)}, keyspace=keyspace)
+
+
+def keep_transferring(daemon: Daemon, keyspaces: tuple[str, ...], stop: threading.Event) -> int:
+    """Return the number of transfers. Any error other than a conflict with another transfer is raised."""
+    random, count = Random(daemon.name), 0
+    with daemon.connect() as node:
+        while not stop.is_set():
+            amount = random.randint(1, 1000)
+            with suppress(Conflict), node.transaction(keyspaces[0]) as transfer:
+                for number, change in zip(random.sample(range(ACCOUNTS), 2), (amount, -amount), strict=True):
+                    key, keyspace = f"{number:04}", random.choice(keyspaces)
+                    balance = int(transfer.get(key, keyspace=keyspace))
+                    transfer.put(key, str(balance + change), keyspace=keyspace)
+            count += 1
+    return count
+
+
+@contextmanager
+def transfers(voters: list[Daemon], keyspaces: tuple[str, ...] = KEYSPACES) -> Iterator[None]:
+    stop = threading.Event()
+    with ThreadPoolExecutor() as pool:
+        clients = [pool.submit(keep_transferring, daemon, keyspaces, stop) for daemon in voters]
+        try:
+            yield
+        finally:
+            stop.set()
+        assert all(client.result() for client in clients)
+
+
+def sum_in(file: Path) -> int:
+    lines = [json.loads(line) for line in file.read_text().splitlines()]
+    return sum(int(line["value"]) for line in lines if line.get("key", "").isdigit())
+
+
+def save(daemons: Daemons, daemon: Daemon, *command: str | Path, code: int = 0) -> dict:
+    result = daemons.command(*map(str, command), "--socket", str(daemon.directory / "sock"), "--json")
+    assert result.returncode == code, result.stdout + result.stderr
+    return json.loads(result.stdout)
+
+
+def restored_sum(daemons: Daemons, target: Daemon, file: Path) -> int:
+    save(daemons, target, "restore", file, "--overwrite")
+    with target.connect() as node:
+        return sum(
+            int(item.value) for name in KEYSPACES for item in node.scan(keyspace=name) if item.key.isdigit()
+        )
+
+
+@pytest.mark.long(except_for=["2"])
+@pytest.mark.parametrize("backups", [2, 50])
+@pytest.mark.timeout(600)
+def test_backups_restore_the_right_sum(daemons: Daemons, tmp_path: Path, backups: int) -> None:
+    """That holds on every node, also with a key from a clock that was a day ahead. No transfer fails meanwhile."""
+    clock, voters = Clock(tmp_path, "a", 86_400), [daemons(name) for name in "abc"]
+    voters[0].start(prefix=clock.prefix)
+    with voters[0].connect() as node:
+        node.create_keyspace("bank", "coordinated")
+        node.put("early", "from a fast clock", keyspace="bank")
+    voters[0].terminate()
+    voters[0].start()
+    for daemon in voters[1:]:
+        daemon.start("--seed", voters[0].address)
+    daemons.await_links()
+    save(daemons, voters[0], "keyspace", "voters", "bank", "a,b,c")
+    open_bank(voters[0])
+    files = [tmp_path / f"{number}.jsonl" for number in range(backups)]
+    with transfers(voters):
+        for number, file in enumerate(files):
+            assert save(daemons, voters[number % 3], "backup", file)["whole_keyspaces"] == list(KEYSPACES)
+        save(daemons, voters[1], "kv", "export", exported := tmp_path / "all.jsonl", "--all-keyspaces")
+    with transfers(voters, KEYSPACES[:1]):
+        save(
+            daemons, voters[0], "kv", "export", savings := tmp_path / "savings.jsonl", "--keyspace", "savings"
+        )
+        save(daemons, voters[2], "kv", "export", of_bank := tmp_path / "bank.jsonl", "--keyspace", "bank")
+
+    target = daemons("target", "other").start()
+    assert [restored_sum(daemons, target, file) for file in files] == [TOTAL] * backups
+    assert "from a fast clock" in files[-1].read_text()
+    assert sum_in(exported) == sum_in(of_bank) + sum_in(savings) == TOTAL
+
+
+@pytest.mark.long
+def test_backup_without_a_majority_saves_the_replica_and_fails(daemons: Daemons, tmp_path: Path) -> None:
+    """One missing voter does no harm. With two, the keyspaces are named by the backup, an export and a restore."""
+    voters, file = daemons.start("abc"), tmp_path / "all.jsonl"
+    open_bank(voters[0])
+    voters[2].kill()
+    assert save(daemons, voters[0], "backup", file)["whole_keyspaces"] == list(KEYSPACES)
+    voters[1].kill()
+
+    summary = save(daemons, voters[0], "backup", file, code=1)
+    assert [skipped["path"] for skipped in summary["skipped"]] == ["keyspace bank", "keyspace savings"]
+    assert "majority" in summary["skipped"][0]["reason"] and sum_in(file) == TOTAL
+    assert (
+        save(daemons, voters[0], "kv", "export", tmp_path / "bank.jsonl", "-k", "bank", code=1)["failed"] == 1
+    )
+    notes = save(daemons, daemons("target", "other").start(), "restore", file)["notes"]
+    assert any("part of a transaction in: bank, savings" in note for note in notes)

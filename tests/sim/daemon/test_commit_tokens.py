@@ -1,0 +1,93 @@
+"""The token of a commit reads nothing older, on whole daemons in virtual time. See commit_tokens.py."""
+
+from __future__ import annotations
+
+import pytest
+
+from peernode.protocol.commit import coordinator
+from peernode.protocol.commit.cuts.reports import Reporter
+from peernode.protocol.commit.request_types import TxnCommitted
+from peernode.protocol.commit.unstored_values import UnstoredValues
+from peernode.protocol.kv.reads import KeyReader
+from peernode.protocol.recovery.write_gate import WriteGate
+
+from ..mutation import after_init, caught_by, mutants_of, noop
+from . import commit_tokens as scenarios
+from .commit_tokens import Bank, scenario
+
+
+@pytest.mark.long(except_for=["power_cut", "full_disk", "crash_of_the_only_node"])
+@pytest.mark.parametrize("run", scenarios.SCENARIOS, ids=lambda run: run.__name__)
+def test_token_of_a_commit_reads_nothing_older(run) -> None:
+    """Gets, listings and watches on all nodes wait for the commit, and then return it."""
+    run()
+
+
+@pytest.mark.long
+@pytest.mark.seeds(10, sample=1)
+def test_token_of_a_commit_reads_nothing_older_with_other_timings(seed: int) -> None:
+    """The scenarios do not depend on the delays of one seed."""
+    for run in scenarios.SCENARIOS:
+        run(2 + seed)
+
+
+def test_planned_stop_keeps_the_lineage() -> None:
+    """Only a crash adds a writer to the version vectors."""
+
+    @scenario
+    async def stop_and_start(bank: Bank) -> None:
+        (host,) = await bank.start(1)
+        origin, token = host.runtime.core.origin, await bank.put(host, b"new")
+        await host.stop()
+        await host.start()
+        await bank.write_other_keys(host)
+        await bank.check(token)
+        assert host.runtime.core.origin == origin
+
+    stop_and_start()
+
+
+@caught_by(scenarios.power_cut, "T1")
+def gives_up_with_the_run(patch):
+    """A reader stops waiting once it has all surviving entries of the issuer's run."""
+    after_init(
+        patch, UnstoredValues, lambda self: setattr(self._reader, "may_outlive_entries", lambda: False)
+    )
+
+
+@caught_by(scenarios.full_disk, "T1")
+@caught_by(scenarios.lost_read_repair, "T1")
+def keeps_lineage_after_failed_commit(patch):
+    """Later writes pass the sequence numbers that a failed commit has lost."""
+    patch.setattr(WriteGate, "abandon_lineage", noop)
+
+
+@caught_by(scenarios.crash_of_the_coordinator, "T1")
+def keeps_lineage_after_crash(patch):
+    """Later writes take the sequence numbers that a crash has lost."""
+    patch.setattr(WriteGate, "_may_have_lost_commits", False)
+
+
+@caught_by(scenarios.crash_of_the_coordinator, "T1")
+def voters_report_while_in_doubt(patch):
+    """The voters report to a reader before they have recovered the commit."""
+    patch.setattr(Reporter, "_in_doubt", lambda *_: set())
+
+
+@caught_by(scenarios.full_disk, "T2")
+def waits_for_ever(patch):
+    """A reader never stops waiting for a lost entry."""
+    patch.setattr(KeyReader, "release", noop)
+
+
+@caught_by(scenarios.duplicate_without_values, "T1")
+def acknowledges_duplicate_without_values(patch):
+    """A retry is acknowledged although its values could not be fetched."""
+    patch.setattr(coordinator, "InDoubt", lambda txid: TxnCommitted(txid, 1))
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("mutant", mutants_of(__name__), ids=str)
+def test_mutant_is_caught(mutant):
+    """Each mutant violates the invariant that is meant to catch it."""
+    mutant.assert_caught()
