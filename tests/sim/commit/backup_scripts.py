@@ -179,7 +179,7 @@ def reported_values_are_lost() -> None:
     script.write_pair(script.other)
     script.leak(script.other, script.voter, b"a", b"b")
     script.leak(script.other, script.reader, b"a")
-    script.delays, script.full_disk_probability = lambda step: is_report_of(step, 2), 0.0
+    script.delays = lambda step: is_report_of(step, 2)
     script.deliver()
     script.full_disk_probability = 1.0
     script.deliver()
@@ -194,10 +194,10 @@ def outcome_is_lost() -> None:
     script.delays = lambda step: is_report_of(step, 1)
     script.back_up()
     script.delays = lambda step: isinstance(step, TxnOutcome | ReportRequest)
+    script.deliver()
     script.write_pair(script.other)
     script.commit(script.other, KeyWrite((KEYSPACE, b"c"), b"awaited"))
     script.leak(script.other, script.reader, b"a")
-    script.deliver()
     voter, commit = script.voter, script.voter.commit
     pair, awaited = (record.header for record in commit.voter.records.in_doubt())
     script.full_disk_probability = 1.0
@@ -206,6 +206,8 @@ def outcome_is_lost() -> None:
     script.wait(0.01)
     script.full_disk_probability = 0.0
     voter.turn(lambda turn: commit.voter.learn(turn, awaited, True))
+    script.wait(0.01)
+    script.sync(voter, script.reader)
     script.finish()
 
 

@@ -126,7 +126,7 @@ def request_survives_failed_commit(patch):
     patch.setattr(Reporter, "on_commit_failed", noop)
 
 
-@caught_by(random_faults(), "B3")
+@caught_by(random_faults(3), "B3")
 def holds_until_released(patch):
     """A hold outlasts a node that has crashed."""
     patch.setattr(VoteHolds, "is_held", lambda self, keyspace, _: keyspace in self._holders)

@@ -156,7 +156,7 @@ def repeats_passed_keys(patch):
     patch.setattr(CutScan, "_is_unread", is_unread)
 
 
-@caught_by(CALM_RUNS, "B5")
+@caught_by(Seeded(lambda seed: calm_run(seed, backups=1), range(10)), "B5")
 def voters_do_not_hold(patch):
     """Busy voters go on voting, so that no cut is confirmed."""
     patch.setattr(VoteHolds, "hold", noop)
