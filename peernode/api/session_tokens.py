@@ -87,17 +87,19 @@ def with_session(
         elif isinstance(session := decode_session_token(token), RequestError):
             respond(session)
         else:
-            respond = partial(respond_with_token, api, respond, True, session.shards)
-            resume = partial(on_caught_up, api, params, respond, sink)
+            resume = partial(on_caught_up, api, params, respond, session.shards, sink)
             wait_for_heads(api, sink.user, session.root, resume, for_write=not reads)
 
     def on_caught_up(
         api: Api,
         params: Params,
         respond: Responder[Any],
+        shard_heads: list[ScopedHead],
         sink: NotificationSink,
         outcome: Outcome,
     ) -> None:
+        if not is_refused_wait(outcome):
+            respond = partial(respond_with_token, api, respond, True, shard_heads)
         if sink.login is not None and sink.login.end_reason:
             respond(WRONG_CREDENTIAL)
         elif isinstance(outcome, Done):
@@ -106,6 +108,14 @@ def with_session(
             respond(outcome)
 
     return wrapper
+
+
+def is_refused_wait(outcome: Outcome) -> bool:
+    """Return whether the wait for a token has failed with an error that does not say that this node is behind.
+
+    Such an error must have no token, because the client would take it in place of its own, which covers more.
+    """
+    return isinstance(outcome, RequestError) and "behind" not in dict(outcome.details)
 
 
 def decode_session_token(token: str) -> SessionHeads | RequestError:

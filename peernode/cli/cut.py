@@ -63,7 +63,7 @@ class Cut:
             except PeernodeError as error:
                 is_old = error.code == "unknown_method"
                 self._give_up(names, skip, "this node still runs peernode 1.0" if is_old else error.message)
-        for name, reason in self.failed.items():
+        for name, reason in sorted(self.failed.items()):
             text = f"it is saved as this node holds it, and may have only a part of a transaction: {reason}"
             self._report.skip(Skipped(f"keyspace {name}".encode(), text, is_failure=True))
         if self.keyspaces:

@@ -128,6 +128,31 @@ def tags(node: Daemon, name: str) -> dict[str, str]:
         return next(member["tags"] for member in client.members() if member["name"] == name)
 
 
+@pytest.mark.long
+def test_backup_is_whole_once_most_voters_are_upgraded(daemons: Daemons, then: str) -> None:
+    """Before that, it saves the keys, names the nodes of the release, and exits with 1."""
+    a, b, c = nodes = [daemons(name) for name in "abc"]
+    a.start()
+    with released(then):
+        for node in (b, c):
+            node.start("--ticket", invite(a))
+    wait_until(lambda: all(map(reaches_all, nodes)))
+    with a.connect() as client:
+        client.create_keyspace("bank", "coordinated", voters=["a", "b", "c"])
+        client.put("account", "100", keyspace="bank")
+
+    def back_up(node: Daemon, code: int) -> str:
+        done = daemons.command("backup", "-", "--socket", str(node.directory / "sock"))
+        assert done.returncode == code and '"account"' in done.stdout, done
+        return done.stderr
+
+    assert "upgrade b, c from peernode 1.0" in back_up(a, 1)
+    assert "this node still runs peernode 1.0" in back_up(b, 1)
+    upgrade_together(b)
+    wait_until(lambda: all(map(reaches_all, nodes)))
+    assert "saved as of one moment: bank" in back_up(a, 0)
+
+
 def test_release_restores_todays_backup(daemons: Daemons, then: str) -> None:
     """A backup that is made after the upgrade still serves after a return."""
     backup = str(daemons.home / "backup.jsonl")

@@ -190,6 +190,25 @@ def test_commands_run_as_the_user(daemon: Daemon, owner: Client, tmp_path: Path)
     run(daemon, admin, "restore", tmp_path / "backup")
 
 
+def test_user_exports_a_prefix_as_of_one_moment(daemon: Daemon, owner: Client, tmp_path: Path) -> None:
+    """The cut has only the granted keys, and the user cannot pause writers."""
+    owner.create_keyspace("ledger", "coordinated")
+    owner.put_many({"a/1": "mine", "b/1": "theirs"}, keyspace="ledger")
+    password = add_user(owner, "auditor", "read --keyspace ledger --prefix a/")
+    export = "kv", "export", "-k", "ledger", tmp_path / "ledger.jsonl", "--json"
+    assert json.loads(run(daemon, password, *export, "--prefix", "a/"))["whole_keyspaces"] == ["ledger"]
+    assert json.loads((tmp_path / "ledger.jsonl").read_text())["value"] == "mine"
+    with daemon.connect() as client:
+        client.call("auth.login", password=password)
+        for params in (
+            {"keyspaces": ["ledger"]},
+            {"keyspaces": ["ledger"], "prefix": b"a/", "hold": True},
+            {},
+        ):
+            with pytest.raises(NotAllowed):
+                client.call("cut.open", **params)
+
+
 def test_files_runs_as_a_restricted_user(daemon: Daemon, owner: Client, tmp_path: Path) -> None:
     """`files` needs only its keyspace, the keyspace `bridges` and status, and survives a closed connection."""
     owner.create_keyspace("site", "manual")

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import threading
+import time
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager, suppress
@@ -14,7 +15,8 @@ import pytest
 
 from peernode.client import Conflict
 
-from ..harness.daemons import Daemon, Daemons
+from ..blob_api.content import load, store
+from ..harness.daemons import Daemon, Daemons, cut
 from ..harness.wrong_clock import Clock
 
 KEYSPACES = ("bank", "savings")
@@ -127,3 +129,44 @@ def test_backup_without_a_majority_saves_the_replica_and_fails(daemons: Daemons,
     )
     notes = save(daemons, daemons("target", "other").start(), "restore", file)["notes"]
     assert any("part of a transaction in: bank, savings" in note for note in notes)
+
+
+@pytest.mark.long
+def test_backup_is_whole_after_a_write_from_the_future(daemons: Daemons, tmp_path: Path) -> None:
+    """A voter whose clock is an hour ahead writes a plain key while it is cut off, and then returns."""
+    clock, voters = Clock(tmp_path, "c", 3600), daemons.start("abc", may_be_cut=True)
+    open_bank(voters[0])
+    voters[2].terminate()
+    for daemon in voters[:2]:
+        cut(daemon, voters[2])
+    with transfers(voters[:2]):
+        voters[2].start(prefix=clock.short_hold_prefix, listen=voters[2].address)
+        with voters[2].connect() as node:
+            node.put("plain", "from a fast clock")
+            assert node.get("plain").modified_ms > 1000 * (time.time() + 1800)
+        for daemon in voters[:2]:
+            cut(daemon)
+        daemons.await_links()
+        for daemon in voters:
+            save(daemons, daemon, "backup", file := tmp_path / "all.jsonl")
+            assert sum_in(file) == TOTAL
+
+
+@pytest.mark.long
+def test_cut_has_blobs_and_primary_keyspaces(daemons: Daemons, tmp_path: Path) -> None:
+    """A blob is restored, the lease of a primary is no key, and an export to a directory reads the cut too."""
+    source, target = daemons("source").start(), daemons("target", "other").start()
+    with source.connect() as node:
+        node.create_keyspace("files", "coordinated")
+        node.create_keyspace("orders", "primary")
+        store(node, "files", "large", [b"content"])
+        node.put("first", "1", keyspace="orders")
+
+    summary = save(daemons, source, "backup", file := tmp_path / "all.jsonl")
+    save(daemons, target, "restore", file)
+    save(daemons, target, "kv", "export", tmp_path / "orders", "--keyspace", "orders")
+
+    assert (summary["whole_keyspaces"], summary["backed_up"]) == (["files", "orders"], 2)
+    assert [path.name for path in (tmp_path / "orders").iterdir()] == ["first"]
+    with target.connect() as node:
+        assert load(node, "files", "large") == [b"content"]

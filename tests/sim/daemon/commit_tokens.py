@@ -1,6 +1,7 @@
 """Scenarios in which a node loses its entries of an acknowledged commit, and the check of that commit's token.
 
-Invariant T1: a get, a listing or a watch with the token of a commit returns nothing older than that commit.
+Invariant T1: a get, a listing or a watch with the token of a commit returns nothing older than that commit. Nor
+does it fail with a token that a client would take in place of its own.
 Invariant T2: once the fault is over, such a request succeeds on every node.
 """
 
@@ -34,7 +35,7 @@ from .simulation import Host, Simulation, simulate
 KEY = b"account"
 READ_S = 20.0
 """How long the requests with a token may fail after a fault."""
-NOT_NOW = ("timeout", "unavailable", "storage_full")
+NOT_NOW = ("timeout", "overloaded", "unavailable", "storage_full")
 
 
 class Bank:
@@ -99,6 +100,10 @@ class Bank:
         name, until_s = f"{read.func.__name__} on {read.args[0].name}", trio.current_time() + READ_S
         while isinstance(value := await read(), RequestError):
             assert value.code in NOT_NOW and trio.current_time() < until_s, f"T2: {name} fails: {value}"
+            details = dict(value.details)
+            assert "behind" in details or "token" not in details, (
+                f"T1: {name} has replaced the token: {value}"
+            )
             await trio.sleep(0.01)
         assert value == b"new", f"T1: {name} returned {value!r}"
 
@@ -219,6 +224,16 @@ async def power_cut_with_a_primary(bank: Bank) -> None:
     await bank.check(token)
 
 
+@scenario
+async def too_many_reads_wait(bank: Bank) -> None:
+    """After a power cut, most requests are refused instead of waiting."""
+    bank.patch.setattr("peernode.protocol.kv.reads.READS_WAITING_MAX", 1)
+    hosts = await bank.start(3)
+    token = await bank.put(hosts[0], b"new")
+    await restart(hosts)
+    await bank.check(token, hosts[:1])
+
+
 async def fall_behind(bank: Bank, **params: object) -> Host:
     """Commit the new value while a member that is no voter cannot store it, and return that member."""
     await bank.start(4)
@@ -278,6 +293,7 @@ SCENARIOS = (
     crash_of_the_coordinator,
     crash_of_the_only_node,
     power_cut_with_a_primary,
+    too_many_reads_wait,
     lost_read_repair,
     lost_duplicate,
     duplicate_without_values,

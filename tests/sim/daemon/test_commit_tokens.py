@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import pytest
 
+from peernode.api import session_tokens
 from peernode.protocol.commit import coordinator
 from peernode.protocol.commit.cuts.reports import Reporter
 from peernode.protocol.commit.request_types import TxnCommitted
@@ -84,6 +85,12 @@ def waits_for_ever(patch):
 def acknowledges_duplicate_without_values(patch):
     """A retry is acknowledged although its values could not be fetched."""
     patch.setattr(coordinator, "InDoubt", lambda txid: TxnCommitted(txid, 1))
+
+
+@caught_by(scenarios.too_many_reads_wait, "T1")
+def refusal_replaces_the_token(patch):
+    """A request that could not wait fails with the node's own token."""
+    patch.setattr(session_tokens, "is_refused_wait", lambda _: False)
 
 
 @pytest.mark.long
