@@ -16,7 +16,6 @@ from ..api.access.needs import ADMIN_STATUS, READ_ALL_KEYS, READ_STATUS, key_nee
 from ..api.access.reserved_topics import BRIDGE_TOPICS, publish_needs
 from ..api.api import Api
 from ..api.data.conflicts import KvConflicts, KvResolve
-from ..api.data.cuts import CutOpen
 from ..api.data.kv import KvPut, MputItem
 from ..api.data.scan import KvScan
 from ..api.data.ttl_cache_methods import CacheInvalidate
@@ -30,6 +29,7 @@ from ..features.events.methods import BidParams, EventRequest, EventSubscribe, p
 from ..features.locks.methods import LockAcquire, LockRelease
 from ..method_table import REPORT_TOPIC
 from ..service_keys import is_dns_label, service_prefix
+from .cuts import CutOpen
 from .keyspace import KeyspaceCreate
 
 NeedsRule = Callable[[Api, Any], Needs]

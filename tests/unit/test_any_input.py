@@ -18,6 +18,7 @@ from peernode.protocol.antientropy.snapshot.blocks import BlockRequest
 from peernode.protocol.antientropy.snapshot.transfer import BlockFetched
 from peernode.protocol.collections.layout import CollectionKind
 from peernode.protocol.config import ConditionMode
+from peernode.protocol.commit.cuts.component import CloseCut, OpenCut, ReadCut
 from peernode.protocol.core.disk import DiskState
 from peernode.protocol.core.effects import DialOutcome, Effect, Reply
 from peernode.protocol.core.rows import Entry
@@ -233,6 +234,9 @@ INPUTS: dict[type[Input], st.SearchStrategy[Input]] = {
     QuorumRead: st.builds(
         QuorumRead, ref, st.lists(st.tuples(keyspace, some_keys), max_size=2).map(tuple), waits_ms
     ),
+    OpenCut: st.builds(OpenCut, ref, st.booleans(), st.none() | st.tuples(keyspace), may_hold=st.booleans()),
+    ReadCut: st.builds(ReadCut, ref, st.booleans()),
+    CloseCut: st.builds(CloseCut, st.booleans()),
     ReadRepair: st.builds(
         ReadRepair,
         ref,

@@ -404,11 +404,7 @@ def restore(
     report.notes = stats.notes
     if has_users or trailer.get("had_users"):
         report.notes.append(USERS_LEFT_OUT)
-    if trailer.get("partial"):
-        report.notes.append(INCOMPLETE_BACKUP)
-    if isinstance(torn := trailer.get("torn"), list):
-        names = printable(", ".join(map(str, torn)).encode(errors="replace"))
-        report.notes.append(f"the backup may have only a part of a transaction in: {names}")
+    report.notes += shortcomings(trailer)
     if stats.created:
         report.notes.append(f"created {', '.join(printable(name.encode()) for name in stats.created)}")
     if kept := unchanged - settled - sum(restore.withheld + restore.failed for restore in manual.values()):
@@ -426,6 +422,15 @@ def restore(
         report.notes.append(f"keys that have expired since the backup: {stats.expired}")
     report.show(context.output, sys.stdout)
     return report.exit_code(strict=False)
+
+
+def shortcomings(trailer: dict[str, Any]) -> list[str]:
+    """Return a note for each failure that a backup has recorded in its last line."""
+    notes = [INCOMPLETE_BACKUP] if trailer.get("partial") else []
+    if isinstance(torn := trailer.get("torn"), list):
+        names = printable(", ".join(map(str, torn)).encode(errors="replace"))
+        notes.append(f"the backup may have only a part of a transaction in: {names}")
+    return notes
 
 
 @contextmanager

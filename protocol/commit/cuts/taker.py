@@ -2,7 +2,7 @@
 
 An attempt has three rounds (rounds.py):
 
-1. The node catches up with a majority of each keyspace's voters. Nobody is held while a majority is missing.
+1. The node catches up with a majority of each keyspace's voters. No voter is held while a majority is missing.
 2. It asks the voters to hold, and catches up again. It then *pins* the state of its replica.
 3. It releases them. The pinned state is a cut if the same majorities confirm that they have not voted YES since
    round 2, and are still in the same run and epoch.

@@ -78,22 +78,30 @@ def restored_sum(daemons: Daemons, target: Daemon, file: Path) -> int:
         )
 
 
-@pytest.mark.long(except_for=["2"])
-@pytest.mark.parametrize("backups", [2, 50])
-@pytest.mark.timeout(600)
-def test_backups_restore_the_right_sum(daemons: Daemons, tmp_path: Path, backups: int) -> None:
-    """That holds on every node, also with a key from a clock that was a day ahead. No transfer fails meanwhile."""
-    clock, voters = Clock(tmp_path, "a", 86_400), [daemons(name) for name in "abc"]
-    voters[0].start(prefix=clock.prefix)
-    with voters[0].connect() as node:
+def start_after_a_fast_clock(daemons: Daemons, directory: Path) -> list[Daemon]:
+    """Start three voters of `bank`, which has a key from the time when the only node's clock was a day ahead."""
+    first, *others = voters = [daemons(name) for name in "abc"]
+    first.start(prefix=Clock(directory, "a", 86_400).prefix)
+    with first.connect() as node:
         node.create_keyspace("bank", "coordinated")
         node.put("early", "from a fast clock", keyspace="bank")
-    voters[0].terminate()
-    voters[0].start()
-    for daemon in voters[1:]:
-        daemon.start("--seed", voters[0].address)
+    first.terminate()
+    first.start()
+    for daemon in others:
+        daemon.start("--seed", first.address)
     daemons.await_links()
-    save(daemons, voters[0], "keyspace", "voters", "bank", "a,b,c")
+    save(daemons, first, "keyspace", "voters", "bank", "a,b,c")
+    return voters
+
+
+@pytest.mark.long(except_for=["2-False"])
+@pytest.mark.parametrize(("backups", "has_future_key"), [(2, False), (50, False), (50, True)])
+@pytest.mark.timeout(600)
+def test_backups_restore_the_right_sum(
+    daemons: Daemons, tmp_path: Path, backups: int, has_future_key: bool
+) -> None:
+    """That holds on every node, and for exports too. No transfer fails meanwhile."""
+    voters = start_after_a_fast_clock(daemons, tmp_path) if has_future_key else daemons.start("abc")
     open_bank(voters[0])
     files = [tmp_path / f"{number}.jsonl" for number in range(backups)]
     with transfers(voters):
@@ -108,7 +116,7 @@ def test_backups_restore_the_right_sum(daemons: Daemons, tmp_path: Path, backups
 
     target = daemons("target", "other").start()
     assert [restored_sum(daemons, target, file) for file in files] == [TOTAL] * backups
-    assert "from a fast clock" in files[-1].read_text()
+    assert ("from a fast clock" in files[-1].read_text()) == has_future_key
     assert sum_in(exported) == sum_in(of_bank) + sum_in(savings) == TOTAL
 
 

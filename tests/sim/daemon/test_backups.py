@@ -91,7 +91,7 @@ def test_holds_cannot_starve_writers() -> None:
     holds_are_requested_without_end()
 
 
-def test_keyspaces_without_a_majority_are_named_and_pause_nobody(monkeypatch) -> None:
+def test_keyspaces_without_a_majority_are_named_and_not_held(monkeypatch) -> None:
     """A voter that lacks the protocol is absent, and is named. No voter is asked to hold without a majority."""
     monkeypatch.setattr(Transactions, "can_report", lambda self, node: node == self._me)
     monkeypatch.setattr(VoteHolds, "hold", lambda *_: pytest.fail("a voter was asked to hold"))

@@ -51,9 +51,11 @@ def test_run_ids_increase_despite_wrong_clock() -> None:
     first = start_run(disk, EPOCH_MS)
     store = first.store_id
     assert first == RunIdentity(EPOCH_MS, 0, EPOCH_MS, store)
-    assert start_run(disk, EPOCH_MS + 7) == RunIdentity(EPOCH_MS + 7, EPOCH_MS, EPOCH_MS, store)
+    assert start_run(disk, EPOCH_MS + 7) == RunIdentity(
+        EPOCH_MS + 7, EPOCH_MS, EPOCH_MS, store, follows_crash=True
+    )
     later = start_run(disk, 1)
-    assert later == RunIdentity(later.run, EPOCH_MS + 7, EPOCH_MS, store)
+    assert later == RunIdentity(later.run, EPOCH_MS + 7, EPOCH_MS, store, follows_crash=True)
     assert later.run > EPOCH_MS + 7
 
 

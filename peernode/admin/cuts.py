@@ -12,9 +12,9 @@ from peernode.protocol.commit.cuts.scan import CutItem, CutPage
 from peernode.protocol.errors import Outcome
 from peernode.protocol.limits import KEYSPACES_MAX
 
-from ..api import Api
-from ..rpc_types import NoParams, Params, Responder
-from ..subscriptions import NotificationSink
+from ..api.api import Api
+from ..api.rpc_types import NoParams, Params, Responder
+from ..api.subscriptions import NotificationSink
 
 Names = Annotated[tuple[str, ...], msgspec.Meta(max_length=KEYSPACES_MAX)]
 
