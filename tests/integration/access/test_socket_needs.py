@@ -35,6 +35,7 @@ FREE_METHODS = {
     "kv.keepalive",
     "event.reply",
     "blob.close",
+    "cut.read",
 }
 KEYSPACES = {
     "plain": {},
@@ -85,6 +86,8 @@ REQUESTS: list[tuple[str, dict[str, Any]]] = [
             "writes": [{"keyspace": "bank", "key": "a/w", "value": "v"}],
         },
     ),
+    ("cut.open", {}),
+    ("cut.open", {"keyspaces": ["bank"], "prefix": "b/"}),
     ("txn.status", {"txid": "0"}),
     ("keyspace.create", {"name": "stock", "policy": "primary"}),
     ("keyspace.primary", {"name": "stock", "node": "a"}),
