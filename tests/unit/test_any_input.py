@@ -17,8 +17,8 @@ from peernode.protocol.access.rows import AccessRow
 from peernode.protocol.antientropy.snapshot.blocks import BlockRequest
 from peernode.protocol.antientropy.snapshot.transfer import BlockFetched
 from peernode.protocol.collections.layout import CollectionKind
-from peernode.protocol.config import ConditionMode
 from peernode.protocol.commit.cuts.component import CloseCut, OpenCut, ReadCut
+from peernode.protocol.config import ConditionMode
 from peernode.protocol.core.disk import DiskState
 from peernode.protocol.core.effects import DialOutcome, Effect, Reply
 from peernode.protocol.core.rows import Entry
