@@ -91,6 +91,8 @@ class Api:
         self.shared, self.store = shared, store
         self.runtime, self.node = shared.runtime, shared.runtime.node
         self.dispatch = store.dispatch
+        self.checks_blobs = True
+        """False in the view for forwarded conditional writes, whose blobs are held by the client's node."""
         self._cached_token: tuple[list[Head], str] = ([], "")
         """The most recently encoded session token, as (version vector, token text)."""
 

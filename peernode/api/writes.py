@@ -7,16 +7,20 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
-from peernode.protocol.core.blob_format import reference_in
+from peernode.protocol.core.blob_format import BlobRef, reference_in
 from peernode.protocol.errors import RequestError
 
 from .api import Api, Write
 from .rpc_types import KeyParams
 
 
+def blobs_in(values: Iterable[tuple[str, bytes | None]]) -> list[tuple[str, BlobRef]]:
+    return [(keyspace, ref) for keyspace, value in values if (ref := reference_in(value))]
+
+
 def dispatch_write(api: Api, write: Write, values: Iterable[tuple[str, bytes | None]]) -> None:
     """Dispatch a write, or reply to it with an error. `values` has the keyspace name and value of each key."""
-    if named := [(name, ref) for name, value in values if (ref := reference_in(value))]:
+    if (named := blobs_in(values)) and api.checks_blobs:
         api.shared.write_with_blobs(api, write, named)
     else:
         api.dispatch(write)

@@ -8,6 +8,7 @@ from peernode.protocol.config import ConditionMode
 
 from ...api.api import Api
 from ...api.findings import problem
+from ...features.conditional_params import mode_of
 from ...responses import ConditionsStatus, NodeFinding
 
 
@@ -34,6 +35,9 @@ def check_conditions(api: Api) -> Iterator[NodeFinding]:
             f"two clients can both win a condition until all members are upgraded, and {outdated[0]} is not"
         )
         yield problem("conditions", "upgrade", text, f"upgrade {outdated[0]}, or forget it", is_public=True)
+    for keyspace, (cause, remedy) in conditions.diagnose_shards(now_s).items():
+        if mode_of(api, keyspace) is ConditionMode.STRICT:
+            yield problem("conditions", keyspace, cause, remedy)
     if conditions.is_missing(now_s):
         cause, remedy = conditions.diagnose(now_s)
         is_strict = node.config.conditions is ConditionMode.STRICT

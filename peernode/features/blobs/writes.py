@@ -8,12 +8,14 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from contextlib import ExitStack
+from functools import partial
+from typing import Any
 
 import msgspec
 import trio
 
 from peernode.protocol.core.blob_format import BlobRef
-from peernode.protocol.errors import Outcome, RequestError
+from peernode.protocol.errors import RequestError
 from peernode.protocol.inputs import ACKS_WAIT_MS, Barrier, Put, PutMany, Transact
 
 from ...api.api import Api, Write
@@ -22,6 +24,8 @@ from .limits import BLOB_WAIT_MS_MAX
 from .service import blob_service
 from .types import BlobError
 
+OnOutcome = Callable[[Any], object]
+
 
 def write_with_blobs(api: Api, write: Write, named: list[tuple[str, BlobRef]]) -> None:
     """Submit a write whose values refer to blobs, or reply to it with an error.
@@ -29,44 +33,45 @@ def write_with_blobs(api: Api, write: Write, named: list[tuple[str, BlobRef]]) -
     `named` has the keyspace name and the reference of each of those blobs.
     """
     assert callable(write.ref)
-    try:
-        blobs = {(keyspace_id(api, name), ref) for name, ref in named}
-    except BlobError as failure:
-        write.ref(failure.error)
-    else:
-        BlobWrite(api, write, write.ref, sorted(blobs)).start()
+    acks, wait_ms = 0, write.timeout_ms if isinstance(write, Transact) else ACKS_WAIT_MS
+    if isinstance(write, Put | PutMany):
+        acks, wait_ms = write.acks, write.acks_wait_ms
+    # A key with an owner would outlive a connection that ends during the wait.
+    may_wait = not isinstance(write, Put) or write.owner is None
+
+    def submit(on_outcome: OnOutcome) -> None:
+        api.dispatch(msgspec.structs.replace(write, ref=on_outcome))
+
+    BlobWrite(api, submit, write.ref, acks, wait_ms if may_wait else None).start(named)
 
 
 class BlobWrite:
-    """A write that names blobs. It keeps them from being collected until its entries are stored, or it has failed."""
+    """A write that names blobs. It keeps them from being collected until its entries are stored, or it has failed.
+
+    `submit` begins the write. `wait_ms` limits the time for making copies, and is None if the write cannot wait.
+    """
 
     def __init__(
-        self, api: Api, write: Write, reply: Callable[[Outcome], object], blobs: list[tuple[int, BlobRef]]
+        self, api: Api, submit: Callable[[OnOutcome], None], reply: OnOutcome, acks: int, wait_ms: int | None
     ) -> None:
         self._api = api
-        self._write = write
-        self._reply = reply
-        self._blobs = blobs
-        self._acks, self._wait_ms = 0, ACKS_WAIT_MS
-        if isinstance(write, Put | PutMany):
-            self._acks, self._wait_ms = write.acks, write.acks_wait_ms
-        elif isinstance(write, Transact):
-            self._wait_ms = write.timeout_ms
+        self._submit, self._reply = submit, reply
+        self._acks, self._wait_ms = acks, wait_ms
+        self._blobs: list[tuple[int, BlobRef]] = []
         self._pins = ExitStack()
 
-    def start(self) -> None:
+    def start(self, named: list[tuple[str, BlobRef]]) -> None:
         try:
+            self._blobs = sorted({(keyspace_id(self._api, name), ref) for name, ref in named})
             self._admit()
         except BlobError as failure:
-            if self._may_replicate():
-                self._api.runtime.start_task(self._replicate_and_admit)
+            if self._wait_ms is not None and self._needs_copies():
+                self._api.runtime.start_task(partial(self._replicate_and_admit, self._wait_ms))
             else:
                 self._refuse(failure.error)
 
-    def _may_replicate(self) -> bool:
-        if isinstance(self._write, Put) and self._write.owner is not None:
-            return False  # the key would outlive a connection that ends during the wait
-        return self._acks > 0 or any(self._api.node.has_voters(keyspace) for keyspace, _ in self._blobs)
+    def _needs_copies(self) -> bool:
+        return any(self._acks > 0 or self._api.node.has_voters(keyspace) for keyspace, _ in self._blobs)
 
     def _admit(self) -> None:
         for keyspace, ref in self._blobs:
@@ -74,10 +79,10 @@ class BlobWrite:
             if isinstance(release, RequestError):
                 raise BlobError(release)
             self._pins.callback(release)
-        self._api.dispatch(msgspec.structs.replace(self._write, ref=self._on_outcome))
+        self._submit(self._on_outcome)
 
-    async def _replicate_and_admit(self) -> None:
-        deadline_s = trio.current_time() + min(self._wait_ms, BLOB_WAIT_MS_MAX) / 1000
+    async def _replicate_and_admit(self, wait_ms: int) -> None:
+        deadline_s = trio.current_time() + min(wait_ms, BLOB_WAIT_MS_MAX) / 1000
         try:
             for keyspace, ref in self._blobs:
                 upload = blob_service(self._api.runtime).open_upload(keyspace, 0, self._acks)
@@ -93,7 +98,7 @@ class BlobWrite:
         self._pins.close()
         self._reply(error)
 
-    def _on_outcome(self, outcome: Outcome) -> None:
+    def _on_outcome(self, outcome: object) -> None:
         # The reply precedes the commit if the write's durability is `memory`, or if its wait for acks times out.
         self._api.dispatch(Barrier(lambda _: self._pins.close()))
         self._reply(outcome)

@@ -6,16 +6,17 @@ from functools import partial
 from typing import Any
 
 from peernode.protocol.config import ConditionMode
-from peernode.protocol.core.blob_format import REF_MAGIC
 from peernode.protocol.errors import RequestError
 from peernode.protocol.features.conditions.inputs import DecideHere
 
 from ...api.access.forwarding import caller_of
 from ...api.api import Api
-from ...api.data.kv import KvDelete, KvPut
+from ...api.data.kv import KvDelete, KvMput, KvPut
 from ...api.rpc_types import Responder
 from ...api.session_tokens import MethodFunction
 from ...api.subscriptions import NotificationSink
+from ...api.writes import blobs_in
+from ..blobs.writes import BlobWrite
 from ..conditional_params import ConditionalParams, is_conditional, mode_of, with_decided
 from ..sharding.routing import ROUTER
 from ..sharding.services import ServiceCall
@@ -34,21 +35,30 @@ def with_decider(name: str, local: MethodFunction) -> MethodFunction:
         if concerns_ephemeral_key(api, keyspace.id, params):
             mode = ConditionMode.LOCAL
         conditions.is_used |= mode is not ConditionMode.LOCAL
-        run_here = partial(local, api, params, with_decided(respond, "local"), sink)
+        values = (getattr(item, "value", None) for item in getattr(params, "items", [params]))
+        blobs = blobs_in((params.keyspace, value) for value in values)
 
-        def on_decided(outcome: object, _: object) -> None:
-            if isinstance(outcome, DecideHere):
-                ROUTER.get(api).in_batch(run_here)
-            else:
-                with_decided(respond, "cluster")(outcome)
+        def run_here(reply: Responder[Any]) -> None:
+            local(api, params, with_decided(reply, "local"), sink)
 
-        if mode is ConditionMode.LOCAL or (conditions.is_bypassed and not conditions.election.is_founder):
-            run_here()
-        elif conditions.is_bypassed or (conditions.decides_alone and not waits_for_blobs(params)):
-            local(api, params, with_decided(respond, "cluster"), sink)
-        else:
+        def forward(reply: Responder[Any]) -> None:
+            def on_decided(outcome: object, _: object) -> None:
+                if isinstance(outcome, DecideHere):
+                    ROUTER.get(api).in_batch(partial(run_here, reply))
+                else:
+                    with_decided(reply, "cluster")(outcome)
+
             caller = caller_of(sink.login, api.shared.needs_of(api, name, params)) if sink.login else None
             decide(api, ServiceCall(name, params, True, [], caller), mode, on_decided)
+
+        if mode is ConditionMode.LOCAL or (conditions.is_bypassed and not conditions.election.is_founder):
+            run_here(respond)
+        elif conditions.is_bypassed or (conditions.decides_alone and not blobs):
+            local(api, params, with_decided(respond, "cluster"), sink)
+        elif blobs and isinstance(params, KvPut | KvMput):
+            BlobWrite(api, forward, respond, params.acks, params.acks_wait_ms).start(blobs)
+        else:
+            forward(respond)
 
     return method
 
@@ -58,10 +68,3 @@ def concerns_ephemeral_key(api: Api, keyspace: int, params: ConditionalParams) -
     if isinstance(params, KvDelete) and (entry := api.store.queries.newest(keyspace, params.key)):
         return entry.is_ephemeral and entry.node == api.node.node_id
     return isinstance(params, KvPut) and params.lives is not None
-
-
-def waits_for_blobs(params: ConditionalParams) -> bool:
-    """Return whether a write may be executed only later, so that a handover must know that it is running."""
-    return any(
-        getattr(item, "value", b"").startswith(REF_MAGIC) for item in getattr(params, "items", [params])
-    )

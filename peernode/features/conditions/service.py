@@ -24,7 +24,9 @@ OnDecided = Callable[[object, Head | None], None]
 def start(api: Api) -> None:
     """Execute the requests that the core hands to this node as the decider."""
     in_batch = ROUTER.get(api).in_batch
-    api.runtime.subscribe(ExecuteCondition, lambda request: in_batch(partial(execute, api, request)))
+    view = api.shared.root_view()
+    view.checks_blobs = False
+    api.runtime.subscribe(ExecuteCondition, lambda request: in_batch(partial(execute, view, request)))
 
 
 def decide(api: Api, call: ServiceCall, mode: ConditionMode, on_decided: OnDecided) -> None:

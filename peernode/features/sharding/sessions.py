@@ -102,7 +102,7 @@ class ShardedRequest:
             router.call(shard, call, on_outcome, at_primary=True)
 
         def on_outcome(outcome: object, heads: HeadsSource) -> None:
-            is_refused = isinstance(outcome, RequestError) and "conditions" in dict(outcome.details)
+            is_refused = isinstance(outcome, RequestError) and outcome.code == "unavailable"
             if is_refused and trio.current_time() < until_s:
                 api.runtime.start_task(run_again)
             else:

@@ -147,6 +147,13 @@ class ClientTracking:
         if session.queue is None and not session.is_atomic:
             mode.caches_next = None
 
+    def record_remote_reads(self, session: TrackingClient, keys: list[bytes]) -> None:
+        """Invalidate at once what a client has read on another node, because it may have changed here already."""
+        if (mode := self.clients.get(session)) is not None:
+            if keys and mode.tracks_reads:
+                self._send(session, list(dict.fromkeys(keys)))
+            mode.caches_next = None
+
     def evict_excess(self) -> None:
         """Evict the oldest tracked keys while there are too many, and send invalidations to their readers."""
         configured = try_parse_int(self._context.settings[SETTING].encode()) or 0

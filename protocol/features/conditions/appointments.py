@@ -70,6 +70,9 @@ class Appointments:
         self.is_resigning = False
         self._is_last_probe = False
 
+    def on_link_up(self, node: NodeId) -> None:
+        self._passed_over_until_s.pop(node, None)
+
     def on_confirmed(self, sender: NodeId, confirmed: ViewConfirmed) -> None:
         if self._probe is not None and self._probe.number == confirmed.number:
             self._probe.awaited.discard(sender)

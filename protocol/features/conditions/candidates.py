@@ -67,6 +67,10 @@ class Candidates:
         has_other_store = member is not None and is_running and member.record.store_id != holder.store
         return has_other_store or not self._roster.expects(holder.node)
 
+    def has_left(self, node: NodeId) -> bool:
+        member = self._membership.table.members.get(node)
+        return member is not None and member.state is MemberState.LEFT
+
     def is_able(self, holder: VoterId, now_s: float) -> bool:
         """Return whether another member has a live link, still has the same store, and can write to it."""
         member = self._membership.table.members.get(holder.node)

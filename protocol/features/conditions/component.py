@@ -6,6 +6,7 @@ from collections.abc import Mapping
 from math import inf
 
 from ...core.component import Component, InputHandler, MessageHandler
+from ...core.effects import Reply
 from ...core.turn import Turn
 from ...errors import RequestError
 from ...kv.write_validation import DISK_FULL
@@ -76,7 +77,7 @@ class Conditions(Component):
             root.store, candidates, sharding.map, sharding.replicas, confirmations.numbers
         )
         self.is_used = False
-        """Whether a client of this node has sent a conditional request. The shell sets member."""
+        """Whether a client of this node has sent a conditional request. The shell sets it."""
         self.is_bypassed = True
         """Whether this node executes conditional requests at once: it is a leaf or the only member, or a member
         has yet to be upgraded.
@@ -84,6 +85,7 @@ class Conditions(Component):
         self.decides_alone = False
         """Whether this node is a decider without a backup, and so may also execute requests at once."""
         self._is_deciding = self._is_writable = self._must_review = self._has_work = False
+        self._has_stopped = False
         self._takes_part = not root.config.is_leaf and is_upgraded(membership.record)
         self._recheck_s = inf
 
@@ -122,7 +124,9 @@ class Conditions(Component):
         if view.decider != candidates.me:
             name = self._label_of(view.decider.node)
             if candidates.is_reachable(view.decider.node, now_s):
-                return f"{name}, which decides conditions, is not ready", f"run `peernode health` on {name}"
+                record = candidates.record_of(view.decider.node)
+                state = "cannot write to its disk" if record and record.cannot_store else "is not ready"
+                return f"{name}, which decides conditions, {state}", f"run `peernode health` on {name}"
             return self._blame(
                 "conditions are decided by a member that cannot be reached:", [view.decider.node]
             )
@@ -139,6 +143,13 @@ class Conditions(Component):
             return no_decider(*self._blame(f"the conditions of {shard} cannot be decided without", absent))
         return no_decider(f"another replica is taking over the conditions of {shard}", "try again")
 
+    def diagnose_shards(self, now_s: float) -> dict[str, tuple[str, str]]:
+        """Return the cause and the remedy for each keyspace with a shard whose conditions no replica can decide."""
+        return {
+            name: self._blame(f"the conditions of a shard of {name!r} cannot be decided without", absent)
+            for name, absent in self.shards.blocked_keyspaces(now_s).items()
+        }
+
     def _blame(self, cause: str, absent: list[NodeId]) -> tuple[str, str]:
         names = sorted(map(self._label_of, absent))
         remedy = f"start {names[0]} or repair the network; if it is lost for good: peernode forget {names[0]}"
@@ -153,6 +164,10 @@ class Conditions(Component):
         """Return whether this node has given up its role, or cannot, and has answered what it has executed."""
         if self._takes_part:
             self._review(turn)
+        self._has_stopped = self._has_finished(turn)
+        return self._has_stopped
+
+    def _has_finished(self, turn: Turn) -> bool:
         view, me = self.views.current, self.candidates.me
         if self._server.running or self._confirmations.deadline_s < inf or self.views.is_replacing:
             return False
@@ -192,6 +207,7 @@ class Conditions(Component):
     def on_link_up(self, turn: Turn, link: PeerLink) -> None:
         self.views.announce(turn, [link])
         self._confirmations.on_link_up()
+        self._appointments.on_link_up(link.peer)
         self._router.channels.on_link_up(turn, link)
         self._server.channels.on_link_up(turn, link)
         self.tick(turn)
@@ -251,10 +267,9 @@ class Conditions(Component):
 
     def _decide(self, turn: Turn, request: Decide) -> None:
         self._has_work = True
-        if self._root.disk.state.refuses_values:
-            turn.reply_after_commit(
-                request.ref, DISK_FULL
-            )  # this node could not show the client what was decided
+        disk = self._root.disk.state
+        if disk.refuses_values or (disk.unwritable_reason and not disk.is_stuck):
+            turn.emit(Reply(request.ref, DISK_FULL))  # this node could not show the client what was decided
         else:
             self._must_review |= self._router.missing_since_s < inf
             self._router.submit(turn, request)
@@ -363,16 +378,18 @@ class Conditions(Component):
         self.decides_alone = self._is_deciding and view is not None and view.backup is None
 
     def _readiness(self, turn: Turn) -> bool | None:
-        """Return whether this node may decide now, or None if it is not the decider, or is resigning."""
+        """Return whether this node may decide now, or None if it is not the decider, or is resigning or stopping."""
         view = self.views.current
         if not self._is_writable:
             self._is_writable = self._root.readiness.may_write(turn)
             self._update_role(turn)
-        if view is None or view.decider != self.candidates.me or self._appointments.is_resigning:
+        is_retiring = self._appointments.is_resigning or self._has_stopped
+        if view is None or view.decider != self.candidates.me or is_retiring:
             return None
         if view.backup is not None:
             self._confirmations.raise_limit(turn.now)
-        return self.may_decide(turn.now) and not self._root.replica.is_backlogged
+        is_hindered = self._root.replica.is_backlogged or self._root.disk.state.unwritable_reason
+        return self.may_decide(turn.now) and not is_hindered
 
     def _is_idle(self, turn: Turn) -> bool:
         queue = self._root.startup_queue

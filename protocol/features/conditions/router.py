@@ -138,7 +138,9 @@ class ConditionRouter:
         node = view.decider.node
         if node == self._candidates.node:
             return Sender(node, None)
-        channel = self.channels.open(node) if self._candidates.live_link(node, now_s) is not None else None
+        if self._candidates.has_left(node) or self._candidates.live_link(node, now_s) is None:
+            return None
+        channel = self.channels.open(node)
         return Sender(node, channel) if channel is not None and not channel.is_resuming else None
 
     def _send_queued(self, turn: Turn, target: Sender) -> None:

@@ -79,6 +79,18 @@ class ShardClaims:
         )
         return [node for node in needed if not self._candidates.is_reachable(node, now_s)]
 
+    def blocked_keyspaces(self, now_s: float) -> dict[str, list[NodeId]]:
+        """Return the names of the keyspaces that have a shard without a decider, with the members that it lacks."""
+        directory = self._map.directory
+        return {
+            directory.names[keyspace]: absent
+            for keyspace, placement in directory.placements.items()
+            if keyspace in directory.names and keyspace not in directory.purged
+            for shard in ((keyspace, number) for number in range(placement.shards))
+            if (shard in self._campaigns or not self.is_first(shard))
+            and (absent := self.absent_members(shard, now_s))
+        }
+
     def review(self, turn: Turn) -> None:
         """Begin the claims that the assignments call for, and take their next step."""
         now_s = turn.now.mono_s

@@ -101,3 +101,16 @@ def test_weaker_modes_and_the_release_of_a_lost_decider():
             nodes.wait_until(lambda: node.call("kv.put", key="k", value="v", if_absent=True))["decided"]
             == "cluster"
         )
+
+
+def test_select_does_not_escape_a_stricter_mode():
+    with Nodes(2, conditions=["redis=local"]) as nodes:
+        decider, other = nodes.roles()
+        nodes.kill(decider)
+        nodes.wait_until(lambda: nodes.client(other).status()["links"] == 0)
+        with nodes.redis(other) as redis:
+            assert b"stricter" in redis("EVAL", "redis.call('SELECT', 1) return redis.call('INCR', 'n')", 0)
+            assert redis.ask(["MULTI"], ["SELECT", 1], ["INCR", "n"], ["EXEC"])[-1].startswith(
+                b"-CLUSTERDOWN"
+            )
+            assert redis("INCR", "n") == b":1\r\n"

@@ -8,6 +8,7 @@ from threading import Barrier
 import pytest
 
 from peernode import Conflict
+from peernode.client.blobs import Blobs
 from peernode.frontends.redis.commands.table import COMMANDS
 from peernode.frontends.redis.conditional import CONDITIONS
 
@@ -132,6 +133,23 @@ def test_pipeline_keeps_its_order_on_every_member(shared):
         assert [reply.split()[-1] for reply in replies] == (
             b"+OK :6 6 +OK :11 +PONG 11 :1 :1 EVAL. :2 +OK +QUEUED +QUEUED :1 1".split()
         )
+
+
+def test_conditional_put_of_a_blob_works_on_every_member(shared):
+    for name in shared.names:
+        node, content = shared.client(name), name.encode() * 1000
+        with Blobs(node).upload(len(content)) as upload:
+            upload.add(content)
+            ref = upload.finish()
+            node.put(f"blob/{name}", ref.packed, if_absent=True)
+        assert b"".join(Blobs(shared.client(shared.roles()[0])).read(ref)) == content
+
+
+def test_tracking_client_cannot_keep_what_it_has_read_on_the_decider(shared):
+    with shared.redis(shared.roles()[-1]) as redis:
+        redis.ask(["HELLO", 3], ["CLIENT", "TRACKING", "ON"])
+        redis.ask(["MULTI"], ["GET", "tracked"], ["INCR", "tracked/reads"], ["EXEC"])
+        assert redis("PING").split() == b">2 $10 invalidate *1 $7 tracked".split()
 
 
 @pytest.mark.fast

@@ -37,6 +37,11 @@ from .shard_commands import needs_connection
 
 Execute = Callable[[Command, list[bytes]], bytes | DeferredReply]
 
+STRICTEST_FIRST = list(ConditionMode)
+STRICTER_DATABASE = (
+    "ERR a script cannot SELECT a database with stricter --conditions; select it before the script"
+)
+
 
 class DeciderClient:
     """Routes the requests of one Redis client that may be conditional, in a cluster of several members."""
@@ -55,18 +60,16 @@ class DeciderClient:
         Raises `CommandError` if the request is refused.
         """
         session = self._session
-        mode = mode_of(self._api, session.database.name)
-        if (
-            mode is ConditionMode.LOCAL
-            or session.database.is_sharded
-            or not must_be_decided(session, command, arguments)
-        ):
+        mode = self._mode_for(command)
+        if mode is ConditionMode.LOCAL:
+            return self._run_here(command, arguments, execute, "")
+        if session.database.is_sharded or not must_be_decided(session, command, arguments):
             return execute(command, arguments)
         self._conditions.is_used = True
         if self._conditions.is_bypassed:
             return execute(command, arguments)
         if id(arguments) in self._undecided:
-            return self._run_undecided(command, arguments, execute)
+            return self._run_here(command, arguments, execute, self._refusal)
         if self._conditions.decides_alone:
             session.context.floor = self._conditions.floor
             reply = execute(command, arguments)
@@ -75,19 +78,42 @@ class DeciderClient:
         self._undecided = {}
         return self._forward(command, arguments, mode)
 
-    def _run_undecided(
-        self, command: Command, arguments: list[bytes], execute: Execute
+    def _mode_for(self, command: Command) -> ConditionMode:
+        """Return the strictest mode of the databases that a request uses."""
+        mode = mode_of(self._api, self._session.database.name)
+        if command.name != "exec" or mode is ConditionMode.STRICT:
+            return mode
+        selected = (self._selected_mode(*queued) for queued in self._session.queue or ())
+        return min([mode, *selected], key=STRICTEST_FIRST.index)
+
+    def _selected_mode(self, command: Command, arguments: list[bytes]) -> ConditionMode:
+        """Return the mode of the database that a command selects, or the weakest mode if it selects none."""
+        number = try_parse_int(arguments[1]) if command.name == "select" else None
+        if number is None or not self._session.frontend.has_database(number):
+            return ConditionMode.LOCAL
+        return mode_of(self._api, self._session.databases[number].name)
+
+    def _run_here(
+        self, command: Command, arguments: list[bytes], execute: Execute, refusal: str
     ) -> bytes | DeferredReply:
-        """Run a request here if that is allowed. A script may run for as long as it has no condition."""
+        """Run a request on this node. With a `refusal`, only a script runs, for as long as it has no condition."""
         session = self._session
-        if self._refusal and command.name not in SCRIPT_COMMANDS:
-            raise CommandError(self._refusal)
+        if refusal and command.name not in SCRIPT_COMMANDS:
+            raise CommandError(refusal)
+        rank = STRICTEST_FIRST.index(self._mode_for(command))
+
+        def selects_stricter(called: Command, request: list[bytes]) -> bool:
+            return STRICTEST_FIRST.index(self._selected_mode(called, request)) < rank
+
         session.script_guard = (
-            (DependencyCheck().is_conditional_with, self._refusal) if self._refusal else None
+            (DependencyCheck().is_conditional_with, refusal)
+            if refusal
+            else (selects_stricter, STRICTER_DATABASE)
         )
-        reply = execute(command, arguments)
-        session.script_guard = None
-        return reply
+        try:
+            return execute(command, arguments)
+        finally:
+            session.script_guard = None
 
     def _forward(self, command: Command, arguments: list[bytes], mode: ConditionMode) -> DeferredReply:
         session = self._session
@@ -182,11 +208,27 @@ class DeciderClient:
             self._undecided = {id(request): request for request in requests}
             session.replies_to_skip = replies_to_skip
         else:
+            read = self._keys_read_by(requests)
             replies = finish(replies_in(outcome, len(requests)))
             session.decided = written or session.decided
             session.frontend.requests += len(replies) - 1
         self._put_back(requests[len(replies) :])
         deferred.send(b"".join(replies))
+        if replies:
+            session.frontend.changes.tracking.record_remote_reads(session, read)
+
+    def _keys_read_by(self, requests: list[list[bytes]]) -> list[bytes]:
+        """Return the keys that a transaction or a script may have read for a client with CLIENT TRACKING."""
+        session = self._session
+        if session not in session.frontend.changes.tracking.clients:
+            return []
+        sent = [(session.commands[request[0].lower()], request) for request in requests]
+        return [
+            key
+            for command, request in session.queue or sent
+            if command.name in SCRIPT_COMMANDS or (session.queue and not command.writes)
+            for key in command.keys_in(request)
+        ]
 
     def _finish_watch(self, keys: list[bytes], replies: list[bytes]) -> list[bytes]:
         try:

@@ -81,7 +81,7 @@ def is_forwardable(command: Command) -> bool:
 
 KEYLESS_COMMANDS = PORTABLE_COMMANDS | {"multi", "exec", "scan", "randomkey", "shard"}
 
-CONNECTION_COMMANDS = frozenset(("auth", "client", "config", "hello", "quit", "reset", "script", "wait"))
+CONNECTION_COMMANDS = frozenset(("auth", "client", "config", "hello", "quit", "reset", "script"))
 
 FORWARDED_COMMANDS = dict(COMMANDS)
 FORWARDED_COMMANDS[b"shard"] = command_group(
