@@ -308,6 +308,7 @@ def test_members_agree_after_an_author_has_retracted_a_write_that_it_lacks():
     cluster.restart(*others)
     author.skew_ms = 0
     cluster.restore(author, backup)
+    cluster.hold_pulls(author, 1)  # or it could fetch the write before it retracts
     detectors = [host.node.components.divergence for host in cluster.nodes]
     cluster.until(lambda: any(it.divergent_peers for it in detectors), 60, "no difference is reported")
     cluster.until(lambda: cluster.visible_values() in ({b"old"}, {b"new"}), 60, "the members differ")
