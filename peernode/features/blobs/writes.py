@@ -24,7 +24,7 @@ from .limits import BLOB_WAIT_MS_MAX
 from .service import blob_service
 from .types import BlobError
 
-OnOutcome = Callable[[Any], object]
+OnOutcome = Callable[[Any], None]
 
 
 def write_with_blobs(api: Api, write: Write, named: list[tuple[str, BlobRef]]) -> None:

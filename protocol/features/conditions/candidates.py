@@ -126,5 +126,11 @@ class Candidates:
         links = (self.live_link(node, turn.now.mono_s) for node in nodes)
         turn.send([link for link in links if link is not None], message)
 
+    def dial_missing_links(self, turn: Turn) -> None:
+        """Start the dials that this turn has asked for. Only a cluster without a full mesh dials on demand."""
+        dialer = self._membership.dialer
+        if not dialer.overlay.is_mesh and dialer.deadline_s <= turn.now.mono_s:
+            dialer.dial_due(turn, self._membership.table)
+
     def round_trip_s(self, node: NodeId) -> float:
         return (self._membership.linked_rtt_ms(node) or 0.0) / 1000

@@ -238,6 +238,7 @@ class Conditions(Component):
         if self._confirmer.held:
             self._confirmer.advance(turn)
         self._advance_requests(turn)
+        self.candidates.dial_missing_links(turn)
         self._has_work = False
         router, server = self._router, self._server
         is_waiting = router.count or server.held or self._appointments.is_resigning
