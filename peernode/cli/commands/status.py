@@ -77,7 +77,7 @@ def status(context: Context, of_all: bool) -> None:
         "network": profile_text(info),
         "members": members,
         "seeds": seeds,
-        "conditions": conditions_text(info.get("conditions")),
+        "decider": decider_text(info.get("conditions")),
         "keys": key_count_text(info),
         "shards": f"{info['shard_replicas']} replicas, {info['shard_keys']} keys"
         if info["shard_replicas"]
@@ -102,12 +102,12 @@ def status(context: Context, of_all: bool) -> None:
     context.output.fields({name: value for name, value in fields.items() if value != ""})
 
 
-def conditions_text(conditions: ConditionsStatus | None) -> str:
+def decider_text(conditions: ConditionsStatus | None) -> str:
     if conditions is None:
         return ""
-    decider = f"decided by {conditions['decider']}" if conditions["decider"] else "no decider yet"
+    decider = conditions["decider"] or "none yet"
     backup = f", backup {conditions['backup']}" if conditions["backup"] else ""
-    return f"{conditions['mode']}, {decider}{backup}"
+    return f"{decider}{backup} (conditions are {conditions['mode']})"
 
 
 def leaf_fields(leaf: LeafStatus | None) -> dict[str, str]:
