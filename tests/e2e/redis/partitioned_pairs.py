@@ -15,12 +15,13 @@ from .servers import free_port
 
 @pytest.fixture(scope="module")
 def cluster(tmp_path_factory):
-    """Two daemons that can be partitioned, and their Redis ports."""
+    """Two daemons that can be partitioned and decide their own conditions, and their Redis ports."""
     with daemons_in(tmp_path_factory.mktemp("pair")) as daemons:
         ports, nodes = (free_port(), free_port()), (daemons("a"), daemons("b"))
         for node, port in zip(nodes, ports, strict=True):
             node.faults.write_text("{}")
-            node.start("--redis", str(port), *(() if node is nodes[0] else ("--seed", nodes[0].address)))
+            seeds = () if node is nodes[0] else ("--seed", nodes[0].address)
+            node.start("--redis", str(port), "--conditions", "local", *seeds)
         yield nodes, ports
 
 

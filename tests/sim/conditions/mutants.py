@@ -2,11 +2,13 @@
 
 from msgspec.structs import replace
 
+from peernode.protocol.features.conditions.appointments import Appointments
 from peernode.protocol.features.conditions.candidates import Candidates
 from peernode.protocol.features.conditions.component import Conditions
 from peernode.protocol.features.conditions.confirmations import Confirmations
 from peernode.protocol.features.conditions.election import Election
 from peernode.protocol.features.conditions.messages import View
+from peernode.protocol.features.conditions.router import ConditionRouter
 from peernode.protocol.features.conditions.shards import ShardClaims
 from peernode.protocol.features.conditions.takeover import Takeover
 from peernode.protocol.features.conditions.vectors import Vectors
@@ -75,8 +77,15 @@ def releases_an_absent_decider(patch):
 
 
 @caught_by(scripts.rolling_restart, "C4")
-def stops_without_a_handover(patch):
+def stops_at_once(patch):
     """A planned stop is like a crash."""
+    patch.setattr(Conditions, "begin_drain", noop)
+    patch.setattr(Conditions, "is_drained", lambda *_: True)
+
+
+@caught_by(scripts.decider_returns_after_its_handover, "C4")
+def stops_without_a_handover(patch):
+    """A decider that stops keeps its role."""
     patch.setattr(Conditions, "begin_drain", noop)
 
 
@@ -130,6 +139,30 @@ def renewal_ranks_at_what_it_replaces(patch):
 def waits_for_no_writes(patch):
     """A request does not say what its node has written."""
     patch.setattr(Vectors, "lacked_by", lambda *_: [])
+
+
+@caught_by(scripts.response_overtakes_its_write, "C3")
+def responds_before_the_writes(patch):
+    """A response does not wait until its node has the decider's writes."""
+    during(patch, ConditionRouter, "_release_answered", Vectors, "are_durable", lambda *_: True)
+
+
+@caught_by(scripts.successor_lacks_the_last_decision, "C1")
+def resigns_after_one_probe(patch):
+    """A decider does not probe its successor again after its last decision."""
+    patch.setattr(Appointments, "_advance", lambda self, turn, _, planned: self._views.replace(turn, planned))
+
+
+@caught_by(scripts.favourite_lacks_a_decision, "C1")
+def wins_without_catching_up(patch):
+    """The favourite needs the consents, but not the writes that they name."""
+    during(patch, Election, "_campaign", Vectors, "are_durable", lambda *_: True)
+
+
+@caught_by(scripts.favourite_lacks_a_decision, "C1")
+def wins_without_consents(patch):
+    """The favourite asks no other member."""
+    patch.setattr(Election, "electorate", lambda _: set())
 
 
 @caught_by(scripts.first_replica_of_a_shard_is_cut_off, "C1")

@@ -1,9 +1,11 @@
 """One schedule for each rule. `script` judges the history when it has ended."""
 
 import shutil
+from contextlib import contextmanager
 
 import msgspec
 import trio
+from pytest import MonkeyPatch
 
 from peernode.daemon import serve
 from peernode.protocol.clock import COUNTER_BITS
@@ -12,7 +14,7 @@ from peernode.protocol.features.sharding.placement.assignments import Assignment
 from peernode.protocol.inputs import SetExpiry
 from peernode.protocol.versions import PROTOCOL_MIN
 
-from ..mutation import wrap
+from ..mutation import noop, wrap
 from .cluster import script
 
 
@@ -26,6 +28,16 @@ async def race(cluster, key, *hosts):
     async with trio.open_nursery() as nursery:
         for host in hosts:
             nursery.start_soon(cluster.swap, host, key)
+
+
+@contextmanager
+def missing_writes(host):
+    """Make a host ignore gossiped writes and start no sync, while its other messages flow."""
+    components = host.runtime.core.components
+    with MonkeyPatch.context() as patch:
+        patch.setattr(components.replica, "merge_batch", lambda *_: False)
+        patch.setattr(components.sync_receiver._scheduler, "start_next", noop)
+        yield
 
 
 def start_as_1_0(cluster, *names):
@@ -244,6 +256,45 @@ async def decider_lacks_a_plain_write(cluster):
         assert outcome.code == "unavailable", "C3: a condition has missed a plain write of its node"
         await trio.sleep(0.005)
     assert await cluster.read(other, "own") == (None, None), "C3: a read has missed a decision"
+
+
+@script
+async def response_overtakes_its_write(cluster):
+    _, other = await cluster.start(2)
+    with missing_writes(other):
+        if await cluster.swap(other, "k"):
+            assert await cluster.read(other, "k") != (None, None), "C3: a read has missed a decision"
+
+
+@script
+async def successor_lacks_the_last_decision(cluster):
+    """The decider decides once more while its first probe is on its way."""
+    first, second = await cluster.start(2)
+    cluster.network.latency_s = (0.05, 0.05)
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(first.stop)
+        await cluster.simulation.until(lambda: cluster.conditions(first)._appointments.is_busy, "the probe")
+        with missing_writes(second):
+            await cluster.take(first, "k")
+            await trio.sleep(0.3)
+            nursery.start_soon(cluster.swap, second, "k")
+            await trio.sleep(0.5)
+
+
+@script
+async def favourite_lacks_a_decision(cluster):
+    """The decider and its backup are lost, and only one of the two survivors has their last decision."""
+    decider, backup, *others = await cluster.start(4)
+    favourite, holder = sorted(others, key=lambda host: host.runtime.node.node_id)
+    with missing_writes(favourite):
+        await cluster.take(holder, "k")
+        for host in (decider, backup):
+            await host.kill()
+        await trio.sleep(6)  # a node that still has reports of a member ignores that another one forgets it
+        for host in (decider, backup):
+            await cluster.forget(holder, host)
+        await trio.sleep(1)
+        await cluster.swap(favourite, "k")
 
 
 async def one_shard(cluster):

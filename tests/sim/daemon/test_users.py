@@ -81,6 +81,7 @@ def test_removal_waits_for_members_without_a_link(tmp_path, configure):
         await simulation.until(lambda: all(map(has_user, others)), "the user to spread")
         assert await change(first, REMOVE) == [True]
         assert not any(map(has_user, others))
+        await simulation.until(unlinked, "a link of the removal to become idle")
         await unlinked()[0].kill()
         assert await change(first, AccessRow("other", is_removal=True), wait_ms=1000) == ["timeout"]
 
