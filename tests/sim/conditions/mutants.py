@@ -81,6 +81,7 @@ def stops_at_once(patch):
     """A planned stop is like a crash."""
     patch.setattr(Conditions, "begin_drain", noop)
     patch.setattr(Conditions, "is_drained", lambda *_: True)
+    patch.setattr(Candidates, "has_left", lambda *_: False)
 
 
 @caught_by(scripts.decider_returns_after_its_handover, "C4")
