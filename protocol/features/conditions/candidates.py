@@ -126,6 +126,10 @@ class Candidates:
         links = (self.live_link(node, turn.now.mono_s) for node in nodes)
         turn.send([link for link in links if link is not None], message)
 
+    def keep_links(self, nodes: frozenset[NodeId], now_s: float) -> None:
+        """Exempt the links to these members from the limit on temporary links."""
+        self._membership.dialer.overlay.pin("conditions", nodes, now_s)
+
     def dial_missing_links(self, turn: Turn) -> None:
         """Start the dials that this turn has asked for. Only a cluster without a full mesh dials on demand."""
         dialer = self._membership.dialer

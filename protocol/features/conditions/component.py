@@ -86,6 +86,7 @@ class Conditions(Component):
         """Whether this node is a decider without a backup, and so may also execute requests at once."""
         self._is_deciding = self._is_writable = self._must_review = self._has_work = False
         self._has_stopped = False
+        self._linked_view: View | None = None
         self._takes_part = not root.config.is_leaf and is_upgraded(membership.record)
         self._recheck_s = inf
 
@@ -375,8 +376,18 @@ class Conditions(Component):
             self._is_writable = self._is_writable or (
                 root.write_gate.is_confirmed and root.readiness.may_write(turn)
             )
+        if view is not self._linked_view:
+            self._linked_view = view
+            self.candidates.keep_links(self._partners(view), turn.now.mono_s)
         self._is_deciding = is_decider and self._is_writable and not self._appointments.is_resigning
         self.decides_alone = self._is_deciding and view is not None and view.backup is None
+
+    def _partners(self, view: View | None) -> frozenset[NodeId]:
+        """Return the other members that have a role in a view, if this node has one."""
+        holders = (
+            {holder.node for holder in (view.decider, view.backup, view.arbiter) if holder} if view else set()
+        )
+        return frozenset(holders - {self.candidates.node} if self.candidates.node in holders else ())
 
     def _readiness(self, turn: Turn) -> bool | None:
         """Return whether this node may decide now, or None if it is not the decider, or is resigning or stopping."""

@@ -121,6 +121,8 @@ class ShardClaims:
     def on_claim(self, turn: Turn, link: LinkId, claim: ClaimShards) -> None:
         """Give up the shards whose first replica this node is not, according to its own copy of the assignment."""
         given = [(shard, number) for shard, number in claim.shards if not self.is_first(shard)]
+        if not given:
+            return
         for shard, _ in given:
             self._campaigns.pop(shard, None)
         self._map_version = -1

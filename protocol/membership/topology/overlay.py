@@ -47,6 +47,7 @@ class Overlay:
         self._avoided_until_s: dict[NodeId, float] = {}
         self._last_needed_s: dict[NodeId, float] = {}
         self._pinned = NO_NODES
+        self._pinned_by_purpose: dict[str, frozenset[NodeId]] = {}
         self._reported: set[NodeId] = set()
         self._observer_cache: dict[tuple[NodeId, int], frozenset[NodeId]] = {}
         """Cached results of `observers_of`, by (member, depth).
@@ -193,12 +194,14 @@ class Overlay:
             while len(self._last_needed_s) > NEEDED_LINKS_MAX:
                 del self._last_needed_s[next(iter(self._last_needed_s))]
 
-    def pin(self, nodes: frozenset[NodeId], now_s: float) -> None:
-        """Replace the set of members whose links stay open while idle.
+    def pin(self, purpose: str, nodes: frozenset[NodeId], now_s: float) -> None:
+        """Replace the set of members whose links stay open while idle, for one purpose.
 
         A link that is no longer pinned becomes a temporary one, because requests may still be in flight on it.
         """
-        unpinned, self._pinned = self._pinned - nodes, nodes
+        self._pinned_by_purpose[purpose] = nodes
+        pinned = NO_NODES.union(*self._pinned_by_purpose.values())
+        unpinned, self._pinned = self._pinned - pinned, pinned
         for node in nodes:
             self.release(node)
         for node in sorted(unpinned):

@@ -32,4 +32,4 @@ class ReplicaLinks(Component):
             for shard in self._replicas
             for node in (*shard_map.holders(shard), *shard_map.assigned(shard))
         }
-        self._overlay.pin((shard_map.reachable & peers) - {shard_map.me}, turn.now.mono_s)
+        self._overlay.pin("shards", (shard_map.reachable & peers) - {shard_map.me}, turn.now.mono_s)
