@@ -60,7 +60,6 @@ class UnstoredValues(Component):
         """This node's last sequence number at the time of its latest response that did not wait for the disk."""
         self._checked_s = -inf
         """When the waiting requests were last examined, or infinity during a round."""
-        reader.may_outlive_entries = self._has_voters
 
     @property
     def deadline_s(self) -> float:
@@ -92,7 +91,7 @@ class UnstoredValues(Component):
             self._begin_round(turn, *self._rng.choice(list(waiters.items())))
 
     def _has_voters(self) -> bool:
-        return not self._config.is_leaf and self._replica.keyspaces.has_any_voters
+        return self._reader.may_outlive_entries
 
     def _begin_round(self, turn: Turn, runs: tuple[RunId, ...], waiters: list[TokenWaiter]) -> None:
         """Catch up with all voters, and with the writer that is still in `runs`: what it lacks now, it has lost."""

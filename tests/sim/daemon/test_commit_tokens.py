@@ -8,11 +8,10 @@ from peernode.api import session_tokens
 from peernode.protocol.commit import coordinator
 from peernode.protocol.commit.cuts.reports import Reporter
 from peernode.protocol.commit.request_types import TxnCommitted
-from peernode.protocol.commit.unstored_values import UnstoredValues
 from peernode.protocol.kv.reads import KeyReader
 from peernode.protocol.recovery.write_gate import WriteGate
 
-from ..mutation import after_init, caught_by, mutants_of, noop
+from ..mutation import caught_by, during, mutants_of, noop
 from . import commit_tokens as scenarios
 from .commit_tokens import Bank, scenario
 
@@ -51,9 +50,7 @@ def test_planned_stop_keeps_the_lineage() -> None:
 @caught_by(scenarios.power_cut, "T1")
 def gives_up_with_the_run(patch):
     """A reader stops waiting once it has all surviving entries of the issuer's run."""
-    after_init(
-        patch, UnstoredValues, lambda self: setattr(self._reader, "may_outlive_entries", lambda: False)
-    )
+    during(patch, KeyReader, "_must_wait_for", KeyReader, "may_outlive_entries", False)
 
 
 @caught_by(scenarios.full_disk, "T1")
