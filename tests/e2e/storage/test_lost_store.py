@@ -63,7 +63,7 @@ def test_founder_without_store_rejects_requests_until_synced(daemons: Daemons) -
         with a.connect() as client:
             client.put("k", "v")
             assert request_outcomes(client) == dict.fromkeys(REQUESTS, "unavailable")
-            reason, loss = client.health()["reasons"]
+            reason, loss = (it for it in client.health()["reasons"] if "conditional requests" not in it)
             assert "commits are gone from the store" in loss
             assert reason.endswith("if all others are permanently gone, run: peernode sync skip")
         a.kill()

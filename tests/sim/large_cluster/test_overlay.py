@@ -53,6 +53,10 @@ def test_replica_links_are_exempt_from_the_link_limit(monkeypatch: pytest.Monkey
     monkeypatch.setattr("peernode.protocol.membership.topology.overlay.NEEDED_LINKS_MAX", 1)
     cluster = sharding.ShardedCluster(1, 14, shards=28)
     cluster.advance(2.0)
+    claims = [machine.node.components.conditions.shards for machine in cluster.live]
+    assert cluster.until(lambda: not any(it._campaigns for it in claims), 20, 0.5) is not None, (
+        "each asks all members"
+    )
     links_opened = cluster.stats["links"]
     cluster.advance(2.0)
     replicas = [it for machine in cluster.live for it in sharding.shards_of(machine).replicas.values()]
