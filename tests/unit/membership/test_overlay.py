@@ -159,11 +159,11 @@ def test_pinned_links_neither_expire_nor_evict_others(large: LargeCluster) -> No
     """Any number of pinned links stay open beside the temporary ones. An unpinned link becomes temporary."""
     temporary, *pinned = spare = [node for node in OTHERS if node not in large.overlay.neighbors]
     assert len(pinned) > NEEDED_LINKS_MAX
-    large.overlay.pin(frozenset(pinned), 0.0)
+    large.overlay.pin("shards", frozenset(pinned), 0.0)
     for node in spare:
         large.overlay.mark_needed(node, 1.0)
     assert large.overlay.should_link(temporary)
-    large.overlay.pin(frozenset(pinned[1:]), 50.0)
+    large.overlay.pin("shards", frozenset(pinned[1:]), 50.0)
     large.overlay.tick(61.0)
     assert [node for node in spare if large.overlay.should_link(node)] == pinned
     large.overlay.tick(110.0)
