@@ -71,7 +71,7 @@ def test_removal_waits_for_members_without_a_link(tmp_path, configure):
     configure(mesh_max=3, idle_link_s=1.0)
 
     async def scenario(simulation):
-        first, *others = await start(simulation, 7)
+        first, *others = await start(simulation, 9)
 
         def unlinked():
             return [it for it in others if not first.runtime.node.is_linked(it.runtime.keys.node_id)]
