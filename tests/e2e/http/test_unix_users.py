@@ -135,6 +135,7 @@ def test_listener_on_the_port_of_a_vanished_client_is_not_the_client() -> None:
     with ExitStack() as stack:
         server = stack.enter_context(socket.create_server(("127.0.0.1", 0)))
         client = stack.enter_context(socket_of(UNLISTED))
+        client.bind(("127.0.0.1", 0))  # a port that `connect` picks can be shared with other connections
         client.connect(server.getsockname())
         ends = (socket.AF_INET, server.getsockname(), client.getsockname())
         assert loopback_peer_uid(*ends) == UNLISTED
