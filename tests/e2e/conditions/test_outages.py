@@ -104,6 +104,7 @@ def test_weaker_modes_and_the_release_of_a_lost_decider():
 
 
 def test_select_does_not_escape_a_stricter_mode():
+    """A script is refused, and a transaction takes the strictest mode of its databases."""
     with Nodes(2, conditions=["redis=local"]) as nodes:
         decider, other = nodes.roles()
         nodes.kill(decider)

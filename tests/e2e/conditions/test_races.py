@@ -136,6 +136,7 @@ def test_pipeline_keeps_its_order_on_every_member(shared):
 
 
 def test_conditional_put_of_a_blob_works_on_every_member(shared):
+    """The decider does not hold the blob when it decides, and can read it afterwards."""
     for name in shared.names:
         node, content = shared.client(name), name.encode() * 1000
         with Blobs(node).upload(len(content)) as upload:
@@ -146,6 +147,7 @@ def test_conditional_put_of_a_blob_works_on_every_member(shared):
 
 
 def test_tracking_client_cannot_keep_what_it_has_read_on_the_decider(shared):
+    """An invalidation follows the reply at once."""
     with shared.redis(shared.roles()[-1]) as redis:
         redis.ask(["HELLO", 3], ["CLIENT", "TRACKING", "ON"])
         redis.ask(["MULTI"], ["GET", "tracked"], ["INCR", "tracked/reads"], ["EXEC"])
