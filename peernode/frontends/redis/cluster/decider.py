@@ -72,9 +72,10 @@ class DeciderClient:
             return self._run_here(command, arguments, execute, self._refusal)
         if self._conditions.decides_alone:
             session.context.floor = self._conditions.floor
-            reply = execute(command, arguments)
-            session.context.floor = 0
-            return reply
+            try:
+                return execute(command, arguments)
+            finally:
+                session.context.floor = 0
         self._undecided = {}
         return self._forward(command, arguments, mode)
 
