@@ -40,8 +40,11 @@ def opened(form: str, daemon: Daemon, method: str, *arguments: object, **options
         yield enter(getattr(enter(client), method)(*arguments, **options))
 
 
-def output_of(daemons: Daemons, form: str, program: str) -> str:
-    """Start a daemon, and run a program that has a blocking client of that form as `node`. It must print no error."""
+def output_of(daemons: Daemons, form: str, program: str, prelude: str = "") -> str:
+    """Start a daemon, and run a program that has a blocking client of that form as `node`. It must print no error.
+
+    `prelude` runs before peernode is imported.
+    """
     with daemons("a").start().connect() as owner:
         ticket = owner.call("ticket.create", client=True)["ticket"]
     connect = {
@@ -51,7 +54,7 @@ def output_of(daemons: Daemons, form: str, program: str) -> str:
     }[form]
     start = f"import os, sys, time, peernode\nnode = peernode.{connect}timeout_s={DEADLINE_S})\n"
     done = subprocess.run(
-        [sys.executable, "-c", start + program],
+        [sys.executable, "-c", prelude + start + program],
         env=environment(daemons.home),
         capture_output=True,
         text=True,

@@ -251,14 +251,18 @@ def test_mirror_behind_a_slow_callback_is_not_current(daemons: Daemons, options:
 
 @pytest.mark.parametrize("form", ["blocking", "cluster", "ticket"])
 def test_first_read_after_a_fork_without_hooks_is_fresh(daemons: Daemons, form: str) -> None:
-    """In a worker that a server such as uWSGI has forked in C, the first read waits for a new listing."""
+    """In a worker that a server such as uWSGI has forked without hooks, the first read waits for a new listing.
+
+    The program registers no hooks, instead of calling `fork` in C. After that call, CPython itself can deadlock, if a
+    thread of the client was waiting for the interpreter's lock.
+    """
     program = """
-import ctypes, threading
+import threading
 is_parked, parent = threading.Event(), os.getpid()
 def on_change(key, value):
     if os.getpid() != parent:
         mirror.get(key)
-    elif value == b"old":  # A thread that waits for the interpreter's lock would block the child.
+    elif value == b"old":
         is_parked.set()
         threading.Event().wait()
 mirror = node.follow("config/", on_change=on_change)
@@ -267,14 +271,13 @@ is_parked.wait()
 node.put("config/color", "new")
 while mirror.is_current:
     time.sleep(0.01)
-sys.setswitchinterval(60)
-if not ctypes.PyDLL(None).fork():
-    sys.setswitchinterval(0.005)
+if not os.fork():
     print(mirror["config/color"], mirror.is_current, flush=True)
     os._exit(0)
 os.wait()
 """
-    assert output_of(daemons, form, program) == "b'new' True\n"
+    no_hooks = "import os\nos.register_at_fork = lambda **hooks: None\n"
+    assert output_of(daemons, form, program, prelude=no_hooks) == "b'new' True\n"
 
 
 def test_unreferenced_mirror_stops(daemons: Daemons) -> None:
