@@ -250,6 +250,8 @@ class WriteMembers(Input, frozen=True):
     deadline_ms: int = 0
     is_refresh: bool = False
     counts_new: bool = False
+    view_floor: int = 0
+    """A new expiry ranks above this timestamp, even if the members are older (see `View.floor`)."""
 
 
 class ExpireCollection(Input, frozen=True):
@@ -259,6 +261,8 @@ class ExpireCollection(Input, frozen=True):
     keyspace: str
     key: bytes
     deadline_ms: int
+    view_floor: int = 0
+    """As in `WriteMembers`."""
 
 
 class Resolve(Input, frozen=True):

@@ -42,12 +42,15 @@ class TtlWriter:
         self._clock = clock
         self._cache = cache
 
-    def set(self, turn: Turn, key: bytes, view: CachedView, deadline_ms: int) -> None:
-        """Set the expiry time of a non-empty collection, or remove its TTL if `deadline_ms` is 0."""
+    def set(self, turn: Turn, key: bytes, view: CachedView, deadline_ms: int, above: int) -> None:
+        """Set the expiry time of a non-empty collection, or remove its TTL if `deadline_ms` is 0.
+
+        The row ranks above the timestamp `above`, even if the newest member is older.
+        """
         member = self._cache.latest_member(view, self._clock.time.time_ms(turn.now))
         if member is not None:
             source = source_of(member) or pack_source(member.origin, member.seq)
-            self._stage(turn, key, view, deadline_ms, written_of(member), source)
+            self._stage(turn, key, view, deadline_ms, written_of(member), source, above)
 
     def rewrite(self, turn: Turn, key: bytes, view: CachedView) -> None:
         """Rewrite the TTL row with a new command timestamp and the same deadline.
@@ -73,10 +76,17 @@ class TtlWriter:
             self._replica.put_over(turn, full_key, current, None, 0, rank)
 
     def _stage(
-        self, turn: Turn, key: bytes, view: CachedView, deadline_ms: int, written: int, source: bytes
+        self,
+        turn: Turn,
+        key: bytes,
+        view: CachedView,
+        deadline_ms: int,
+        written: int,
+        source: bytes,
+        above: int = 0,
     ) -> None:
         current = self._current(view)
-        rank = max(written, self._lowest_rank(view, current))
+        rank = max(written, above + 1, self._lowest_rank(view, current))
         if current is not None:
             self._clock.observe(current.hlc)
         self._clock.try_observe(rank, turn.now)
