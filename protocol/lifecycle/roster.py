@@ -144,6 +144,8 @@ class Roster(Component):
 
         The times are monotonic, so that the dates derived from them become right when the clock is corrected.
         """
+        self._deferred: dict[NodeId, tuple[Head, float]] = {}
+        """The dismissals of members that this node still heard, each with the time until which it is tried again."""
         self._scanned_s = now.mono_s
         self._resumed_s, self._woke_s = now.mono_s, -inf
         """When this node last started or was cut off, and when its last pause ended."""
@@ -209,6 +211,7 @@ class Roster(Component):
 
     def tick(self, turn: Turn) -> None:
         if turn.now.mono_s >= self._scanned_s + SCAN_MIN_S and not self._has_stopped:
+            self._retry_dismissals(turn)
             self._scan(turn.now)
             if self._is_save_due(turn.now.mono_s):
                 self._save(turn)
@@ -238,20 +241,38 @@ class Roster(Component):
         """Remove the dismissed members from the roster, and tell the other peers of each new removal.
 
         `source` is None for a request on this node. A peer's message does not remove a member that this node hears.
+        The peer may only have noticed a crash first, so the dismissal still applies if the member is missed soon.
         """
         heard = self._membership.heard_members(turn.now)
-        entries, news = self._current_entries(heard), list[Head]()
-        for key, run, incarnation in dismissed.members:
+        removable = []
+        for member in dismissed.members:
+            if source is None or member[0] not in heard:
+                removable.append(member)
+            else:
+                self._deferred[NodeId(member[0])] = member, turn.now.mono_s + SETTLE_S
+        self._remove(turn, source, removable, is_requested=source is None)
+
+    def _retry_dismissals(self, turn: Turn) -> None:
+        if self._deferred:
+            heard = self._membership.heard_members(turn.now)
+            valid = {
+                node: deferred for node, deferred in self._deferred.items() if turn.now.mono_s < deferred[1]
+            }
+            self._deferred = {node: deferred for node, deferred in valid.items() if node in heard}
+            missed = [member for node, (member, _) in valid.items() if node not in heard]
+            self._remove(turn, None, missed, is_requested=False)
+
+    def _remove(self, turn: Turn, source: LinkId | None, members: list[Head], *, is_requested: bool) -> None:
+        entries, news = self._current_entries(self._membership.heard_members(turn.now)), list[Head]()
+        for key, run, incarnation in members:
             node, version = NodeId(key), (run, incarnation)
             entry = entries.get(node)
-            if entry is None or entry.removed_s is not None or entry.record_version > version:
-                continue
-            if source is None or node not in heard:
+            if entry is not None and entry.removed_s is None and entry.record_version <= version:
                 entries[node] = self._entries[node] = self._removed(replace(entry, record_version=version))
                 news.append((node, run, incarnation))
         if news:
             turn.send([link for link in self._membership.dialer.links() if link != source], Dismissed(news))
-            if source is None or not self._disk.state.unwritable_reason:
+            if is_requested or not self._disk.state.unwritable_reason:
                 self._save(turn)
 
     # Who is on the roster
