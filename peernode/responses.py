@@ -109,6 +109,8 @@ class ConditionsStatus(TypedDict):
     """Who decides conditional requests. `decider` is None until the members have chosen one, and on a leaf."""
 
     mode: str
+    keyspace_modes: dict[str, str]
+    """The keyspaces for which `run --conditions` has set another mode."""
     decider: str | None
     backup: str | None
     """The member that takes over if the decider fails."""

@@ -18,6 +18,7 @@ def conditions_status(api: Api) -> ConditionsStatus:
     is_own = conditions.is_bypassed and conditions.election.is_founder
     return {
         "mode": node.config.conditions.value,
+        "keyspace_modes": {name: mode.value for name, mode in node.config.keyspace_conditions.items()},
         "decider": node.config.name if is_own else node.label_of(view.decider.node) if view else None,
         "backup": node.label_of(view.backup.node) if view and view.backup else None,
     }

@@ -107,7 +107,8 @@ def decider_text(conditions: ConditionsStatus | None) -> str:
         return ""
     decider = conditions["decider"] or "none yet"
     backup = f", backup {conditions['backup']}" if conditions["backup"] else ""
-    return f"{decider}{backup} (conditions are {conditions['mode']})"
+    exceptions = "".join(f", {mode} in {name}" for name, mode in conditions["keyspace_modes"].items())
+    return f"{decider}{backup} (conditions are {conditions['mode']}{exceptions})"
 
 
 def leaf_fields(leaf: LeafStatus | None) -> dict[str, str]:
