@@ -5,16 +5,18 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Callable, Container, Mapping
 from functools import partial
-from typing import Protocol, Self
+from typing import NamedTuple, Protocol, Self
 
 import trio
 
 from peernode.protocol.core.effects import MemberChanged, NewEvents
 from peernode.protocol.errors import Outcome, RequestError
+from peernode.protocol.features.conditions.inputs import ConfirmDecisions
 from peernode.protocol.features.events.bus import Publish
 from peernode.protocol.features.events.replay_buffer import BufferedEvent, EventCursor
 from peernode.protocol.inputs import WaitUntilDurable
 from peernode.protocol.limits import EVENT_OVERHEAD_BYTES, KEY_BYTES_MAX
+from peernode.protocol.outcomes import Done
 from peernode.protocol.types import NodeId
 
 from ...api.access.reserved_topics import SUBSCRIBERS_TOPIC
@@ -55,6 +57,18 @@ The replay buffer from which other nodes catch up is larger than this limit.
 """
 
 
+class PendingMessage(NamedTuple):
+    """A message that waits for the local disk, and with `needs_backup` also for the backup of the decider."""
+
+    topic: str
+    body: bytes
+    needs_backup: bool
+
+    @property
+    def size(self) -> int:
+        return EVENT_OVERHEAD_BYTES + len(self.body)
+
+
 class Subscriber(Protocol):
     """The interface that `PubSubBroker` requires of a client. Implemented by `RedisSession`."""
 
@@ -85,8 +99,8 @@ class PubSubBroker:
         self._pattern_bytes = 0
         self.remote = RemoteSubscribers(context.api, self._local_counts, nursery)
         self._subscription_count = 0
-        self._pending: list[tuple[str, bytes]] = []
-        """The (topic, message) pairs to publish once the writes that precede them are durable."""
+        self._pending: list[PendingMessage] = []
+        """The messages to publish once the writes that precede them are durable."""
         self._pending_bytes = 0
         self._sent_bytes = self._ack_requested_bytes = self._confirmed_bytes = 0
         """Cumulative bytes published: in total, up to the last acknowledgement requested, and up to the last one
@@ -193,7 +207,13 @@ class PubSubBroker:
         count = self.subscriber_count(channel)
         if channel[0] == CHANNEL and (self.patterns or self.remote.patterns):
             count += self._count_by_patterns(channel[1])
-        if self._pending or self._api.store.queries.has_staged or self._context.budget.is_active:
+        context = self._context
+        if (
+            self._pending
+            or self._api.store.queries.has_staged
+            or context.budget.is_active
+            or context.needs_backup
+        ):
             self._publish_after_commit(topic, message)
         else:
             self._publish_now(topic, message)
@@ -214,19 +234,26 @@ class PubSubBroker:
             )
         if not self._pending:
             self._api.dispatch(WaitUntilDurable(self._publish_pending))
-        self._pending.append((topic, message))
-        self._pending_bytes += EVENT_OVERHEAD_BYTES + len(message)
+        self._pending.append(PendingMessage(topic, message, self._context.needs_backup))
+        self._pending_bytes += self._pending[-1].size
         self._context.budget.on_stop(self._discard_last)
 
     def _discard_last(self) -> None:
-        self._pending_bytes -= EVENT_OVERHEAD_BYTES + len(self._pending.pop()[1])
+        self._pending_bytes -= self._pending.pop().size
 
     def _publish_pending(self, _: Outcome) -> None:
         pending = self._pending
         self._pending = []
-        self._pending_bytes = 0
-        for topic, message in pending:
-            self._publish_now(topic, message)
+        self._release([message for message in pending if not message.needs_backup], Done())
+        if decided := [message for message in pending if message.needs_backup]:
+            self._api.dispatch(ConfirmDecisions(partial(self._release, decided)))
+
+    def _release(self, messages: list[PendingMessage], outcome: Outcome) -> None:
+        """Publish messages, unless they announce a decision that a successor may contradict."""
+        for message in messages:
+            self._pending_bytes -= message.size
+            if not isinstance(outcome, RequestError):
+                self._publish_now(message.topic, message.body)
 
     def _publish_now(self, topic: str, message: bytes) -> None:
         self._sent_bytes += EVENT_OVERHEAD_BYTES + len(message)

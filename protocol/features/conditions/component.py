@@ -25,7 +25,7 @@ from .candidates import Candidates, is_last_resort, is_upgraded
 from .confirmations import UNANSWERED_S, Confirmations, Confirmer
 from .election import Election
 from .errors import no_decider
-from .inputs import ConditionExecuted, Decide
+from .inputs import ConditionExecuted, ConfirmDecisions, Decide
 from .messages import (
     ClaimShards,
     ClaimView,
@@ -182,7 +182,7 @@ class Conditions(Component):
     # Hooks
 
     def input_handlers(self) -> Mapping[type, InputHandler]:
-        return {Decide: self._decide, ConditionExecuted: self._on_executed}
+        return {Decide: self._decide, ConditionExecuted: self._on_executed, ConfirmDecisions: self._confirm}
 
     def message_handlers(self) -> Mapping[type[Payload], MessageHandler]:
         return {
@@ -257,6 +257,8 @@ class Conditions(Component):
         router.advance(turn, self.is_bypassed)
         server.advance(turn)
         self._confirmations.advance(turn)
+        while server.confirmed:
+            turn.emit(server.confirmed.pop(0))
         if server.own_responses:
             responses, server.own_responses = server.own_responses, []
             for response in responses:
@@ -280,6 +282,10 @@ class Conditions(Component):
         self._has_work = True
         self._must_review |= self._appointments.is_resigning
         self._server.on_executed(turn, executed)
+
+    def _confirm(self, turn: Turn, request: ConfirmDecisions) -> None:
+        self._has_work = True
+        self._server.confirm_decisions(turn, request.ref)
 
     def _on_requests(self, turn: Turn, link: PeerLink, _: object, message: ConditionRequests) -> None:
         self._has_work = True

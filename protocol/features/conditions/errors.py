@@ -20,6 +20,7 @@ TOO_LARGE_TO_DECIDE = RequestError(
     f"nothing was done: a conditional request is limited to {FORWARD_BODY_BYTES_MAX >> 20} MiB",
     "split the request",
 )
+UNCONFIRMED = RequestError("unknown_outcome", "the backup has not confirmed this node's decisions")
 
 
 def no_decider(problem: str, remedy: str) -> RequestError:

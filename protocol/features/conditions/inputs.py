@@ -39,6 +39,15 @@ class ExecuteCondition(Notification, frozen=True):
     body: bytes
 
 
+class ConfirmDecisions(Input, frozen=True):
+    """Wait until this node's durable decisions would outlast a change of the decider.
+
+    Answered by `Done`, or by `RequestError` if that cannot be established.
+    """
+
+    ref: object
+
+
 class ConditionExecuted(Input, frozen=True):
     """The response to `ExecuteCondition`, once its writes are durable. Without a `body`, nothing was done."""
 

@@ -8,13 +8,16 @@ from functools import partial
 from itertools import count
 from typing import NamedTuple
 
+from ...core.effects import Reply
 from ...core.turn import Turn
 from ...limits import FORWARD_BODY_BYTES_MAX, FORWARD_LINK_BYTES_MAX, ROUTED_BYTES_MAX, ROUTED_REQUESTS_MAX
 from ...links.peer import PeerLink
+from ...outcomes import Done
 from ...types import NodeId
 from ..sharding.forwarding.channel import Channel, Channels, unsent_bytes
 from ..sharding.forwarding.server import SMALL_RESPONSE_BYTES
 from .confirmations import Confirmations
+from .errors import UNCONFIRMED
 from .inputs import ConditionExecuted, ExecuteCondition
 from .messages import ConditionRequest, ConditionRequests, ConditionResponse, ConditionResponses, Fate
 from .vectors import Vectors
@@ -45,6 +48,8 @@ class ConditionServer:
         self.channels = Channels(ConditionResponses, ConditionRequest, self._on_channel_end)
         self.own_responses: list[ConditionResponse] = []
         """The responses to requests that entered at this node. The router takes them from here."""
+        self.confirmed: list[Reply] = []
+        """The answers to `ConfirmDecisions` that are due."""
         self.held: dict[Sender, deque[tuple[ConditionRequest, float]]] = {}
         self.running: dict[int, tuple[Sender, int]] = {}
         self._held_count = self._held_bytes = 0
@@ -73,6 +78,13 @@ class ConditionServer:
         heads = self._vectors.seen_beyond(sender.node) if sender.channel else [self._vectors.own_head]
         response = ConditionResponse(number, Fate.DECIDED, heads, executed.body)
         self._confirmations.confirm(turn, partial(self._respond_if_confirmed, sender, response))
+
+    def confirm_decisions(self, turn: Turn, ref: object) -> None:
+        """Answer a `ConfirmDecisions`."""
+        self._confirmations.confirm(
+            turn,
+            lambda is_confirmed: self.confirmed.append(Reply(ref, Done() if is_confirmed else UNCONFIRMED)),
+        )
 
     def advance(self, turn: Turn) -> None:
         """Start or reject the requests that need not wait any longer."""

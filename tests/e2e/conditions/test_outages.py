@@ -89,6 +89,7 @@ def test_weaker_modes_and_the_release_of_a_lost_decider():
     with Nodes(2, conditions=["redis=available", "cache=local"]) as nodes:
         decider, other = nodes.roles()
         node = nodes.client(other)
+        assert node.status()["conditions"]["keyspace_modes"] == {"redis": "available", "cache": "local"}
         assert node.call("kv.put", key="k", value="v", if_absent=True, keyspace="cache")["decided"] == "local"
         nodes.kill(decider)
         nodes.wait_until(lambda: node.status()["links"] == 0)
@@ -115,3 +116,16 @@ def test_select_does_not_escape_a_stricter_mode():
                 b"-CLUSTERDOWN"
             )
             assert redis("INCR", "n") == b":1\r\n"
+
+
+def test_only_a_confirmed_decision_publishes(three):
+    """A decider that has just been cut off still runs a script, but its subscribers never hear of that."""
+    decider, *others = three.roles()
+    script = "return redis.call('PUBLISH', 'winners', ARGV[1]) + redis.call('INCR', 'n')"
+    with three.redis(decider) as subscriber, three.redis(decider) as redis:
+        subscriber("SUBSCRIBE", "winners")
+        assert redis("EVAL", script, 0, "confirmed").startswith(b":")
+        three.partition([decider], others)
+        assert redis("EVAL", script, 0, "unconfirmed").startswith(b"-")
+        redis("PUBLISH", "winners", "plain")
+        assert [subscriber.answer().split()[-1] for _ in range(2)] == [b"confirmed", b"plain"]

@@ -2,6 +2,8 @@
 
 from msgspec.structs import replace
 
+from peernode.protocol.collections.ttl import TtlWriter
+from peernode.protocol.collections.writer import CollectionWriter
 from peernode.protocol.features.conditions.appointments import Appointments
 from peernode.protocol.features.conditions.candidates import Candidates
 from peernode.protocol.features.conditions.component import Conditions
@@ -134,6 +136,29 @@ def renewal_ranks_at_what_it_replaces(patch):
         "set_expiry",
         lambda original, self, turn, write: original(self, turn, replace(write, floor=0)),
     )
+
+
+@caught_by(scripts.late_write_meets_the_renewal_of_a_hash, "C1")
+def ttl_of_a_hash_ranks_at_its_fields(patch):
+    """A decided change of a collection's TTL ranks at the newest member."""
+    wrap(patch, TtlWriter, "set", lambda original, *arguments: original(*arguments[:-1], 0))
+
+
+@caught_by(scripts.late_write_meets_the_renewal_of_a_hash, "C1")
+def ttl_of_a_field_ranks_at_its_value(patch):
+    """A decided change of a field's TTL is a refresh like any other."""
+    wrap(
+        patch,
+        CollectionWriter,
+        "_write_members",
+        lambda original, self, turn, view, write: original(self, turn, view, replace(write, view_floor=0)),
+    )
+
+
+@caught_by(scripts.peer_still_hears_the_forgotten_decider, "waited 30 s for C4")
+def drops_an_early_dismissal(patch):
+    """A member that still hears the forgotten one ignores the dismissal for good."""
+    patch.setattr(Roster, "_retry_dismissals", noop)
 
 
 @caught_by(scripts.decider_lacks_a_plain_write, "C3")

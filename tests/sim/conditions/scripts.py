@@ -9,9 +9,12 @@ from pytest import MonkeyPatch
 
 from peernode.daemon import serve
 from peernode.protocol.clock import COUNTER_BITS
+from peernode.protocol.collections.layout import CollectionKind
 from peernode.protocol.errors import RequestError
+from peernode.protocol.features.conditions.inputs import ConfirmDecisions
 from peernode.protocol.features.sharding.placement.assignments import Assignments
-from peernode.protocol.inputs import SetExpiry
+from peernode.protocol.inputs import ExpireCollection, SetExpiry, WriteMembers
+from peernode.protocol.keyspaces.definitions import DEFAULT_ID
 from peernode.protocol.versions import PROTOCOL_MIN
 
 from ..mutation import noop, wrap
@@ -207,6 +210,19 @@ async def decider_is_restored_from_a_copy(cluster):
 
 
 @script
+async def peer_still_hears_the_forgotten_decider(cluster):
+    """Only one member sees the crash at once, and the decider is forgotten there. An election needs both to know."""
+    decider, other, late = await cluster.start(3)
+    node, roster = decider.runtime.node.node_id, late.runtime.core.components.roster
+    cluster.network.cut(decider.ip, late.ip)
+    await decider.kill()
+    await cluster.forget(other, decider)
+    await cluster.simulation.until(
+        lambda: not roster.expects(node), "C4: every member to give the decider up"
+    )
+
+
+@script
 async def lost_decider_is_forgotten(cluster):
     decider, other = await cluster.start(2)
     await cluster.take(other, "k")
@@ -237,6 +253,32 @@ async def late_write_meets_a_counter_and_a_renewal(cluster):
     await cluster.simulation.until(lambda: decider.digest == backup.digest, "the late writes")
     items = (await cluster.call(backup, "kv.mget", keys=[b"orders", b"lease"]))["items"]
     assert [item.get("value") for item in items] == [b"1", b"held"], "C1: a late write has undone a decision"
+
+
+@script
+async def late_write_meets_the_renewal_of_a_hash(cluster):
+    """The replaced decider has rewritten a field with a short TTL, for the field and for its key."""
+    decider, backup, _ = await cluster.start(3)
+
+    def write(expires_ms, **options):
+        changes = ((b"owner", b"x", expires_ms),)
+        return lambda ref: WriteMembers(ref, "default", b"lock", CollectionKind.HASH, changes, **options)
+
+    await decider.ask(write(0))
+    await cluster.simulation.until(lambda: decider.digest == backup.digest, "the hash")
+    await cluster.take(decider, "k")
+    cluster.isolate(decider)
+    await decider.ask(write(1 << 49, deadline_ms=1 << 49))
+    assert isinstance(await decider.ask(ConfirmDecisions), RequestError), "C1: a late write was confirmed"
+    await until_deciding(cluster, backup)
+    floor = cluster.conditions(backup).floor
+    await backup.ask(lambda ref: ExpireCollection(ref, "default", b"lock", 1 << 50, floor))
+    await backup.ask(write(1 << 50, is_refresh=True, view_floor=floor))
+    cluster.network.heal()
+    await cluster.simulation.until(lambda: decider.digest == backup.digest, "the late writes")
+    collections, key = backup.runtime.node.root_store.collections, (DEFAULT_ID, b"lock")
+    expiries = collections.state(key, 0).deadline_ms, collections.member(key, b"owner", 0).expires_ms
+    assert expiries == (1 << 50, 1 << 50), "C1: a late write has undone a decision"
 
 
 @script

@@ -239,9 +239,12 @@ class DecidedBatchRunner(BatchRunner):
         self._session.select(decided.batch.database_number)
 
     def resume(self) -> None:
-        self._context.floor = self._conditions.floor
+        context = self._context
+        context.floor = self._conditions.floor
+        context.needs_backup = True
         super().resume()
-        self._context.floor = 0
+        context.floor = 0
+        context.needs_backup = False
 
     def route(self, command: Command, arguments: list[bytes]) -> RedisDatabase:
         return self._session.database
