@@ -116,6 +116,8 @@ class NodeDisk:
                 if self._node.shards.placed and changes.size > ROOM_CHECK_BYTES:
                     self.report()
                 self._owner.dispatch(Durable(stages[-1].commit_number, self.health.sync_s))
+                if self._node.disk.state.recent_error and not self.measure().recent_error:
+                    self.report()  # until the core learns that the disk works, it refuses conditions
             case CommitFailed(why, size):
                 self.health.on_commit_failed(size, why, self._free_page_bytes())
                 self.committer.acknowledge_failure()

@@ -161,6 +161,17 @@ def drops_an_early_dismissal(patch):
     patch.setattr(Roster, "_retry_dismissals", noop)
 
 
+@caught_by(scripts.disks_fill_up, "C4")
+def forwards_despite_a_full_disk(patch):
+    """A node has a request decided although it cannot store the result."""
+
+    def decide(self, turn, request):
+        self._has_work = True
+        self._router.submit(turn, request)
+
+    patch.setattr(Conditions, "_decide", decide)
+
+
 @caught_by(scripts.decider_lacks_a_plain_write, "C3")
 def waits_for_no_writes(patch):
     """A request does not say what its node has written."""

@@ -16,7 +16,9 @@ from peernode.protocol.features.sharding.placement.assignments import Assignment
 from peernode.protocol.inputs import ExpireCollection, SetExpiry, WriteMembers
 from peernode.protocol.keyspaces.definitions import DEFAULT_ID
 from peernode.protocol.versions import PROTOCOL_MIN
+from peernode.store.committer import CommitFailed, CommitGroup
 
+from ..daemon.network import HOST
 from ..mutation import noop, wrap
 from .cluster import script
 
@@ -282,6 +284,28 @@ async def late_write_meets_the_renewal_of_a_hash(cluster):
 
 
 @script
+async def disks_fill_up(cluster):
+    """Whichever role the member with the full disk has, the others go on, and it refuses without an effect."""
+    hosts, full = await cluster.start(3), set()
+
+    def commit(original, group, pipeline):
+        return CommitFailed("disk full") if HOST.get() in full else original(group, pipeline)
+
+    wrap(cluster.patch, CommitGroup, "commit", commit)
+    for role in range(3):
+        host = hosts[role]
+        full.add(host.ip)
+        await race(cluster, f"raced {role}", *hosts)
+        await trio.sleep(5)
+        assert await cluster.swap(host, f"k{role}") is None, "C3: a node has answered what it cannot show"
+        assert cluster.refusal.code != "unknown_outcome", "C4: a full disk is not refused at once"
+        assert await cluster.swap(hosts[role - 1], f"k{role}"), "C4: a full disk stops the other members"
+        full.clear()
+        await trio.sleep(10)
+        hosts = await cluster.settle()
+
+
+@script
 async def decider_lacks_a_plain_write(cluster):
     """The write is lost with a link, and the condition on it is the first message on the next one."""
     decider, other = await cluster.start(2)
@@ -359,6 +383,8 @@ async def first_replica_of_a_shard_is_cut_off(cluster):
     await cluster.take(first, "k")
     assert await cluster.swap(second, "k") is None, "C1: both sides decide"
     assert first.name in cluster.refusal.message, "C4: the refusal does not name the first replica"
+    cause, _ = cluster.conditions(second).diagnose_shards(trio.current_time())["wide"]
+    assert first.name in cause, "C4: the health check does not name the first replica"
 
 
 @script
