@@ -30,6 +30,7 @@ from itertools import count
 from pathlib import Path
 
 from ..client import PeernodeError
+from ..system.descriptors import sync_file
 from .database_lock import lock_path
 from .file_mounts import FileMount, MountFinder
 from .main_loop import RETRY_DELAY_S, Bridge, invalid_error
@@ -374,7 +375,7 @@ def copy_file(source: int, target: Path, like: int | None = None) -> None:
             offset = 0
             while sent := os.sendfile(file.fileno(), source, offset, 1 << 24):
                 offset += sent
-            os.fsync(file.fileno())
+            sync_file(file.fileno())
         except OSError:
             target.unlink()
             raise

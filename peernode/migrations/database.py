@@ -27,6 +27,7 @@ from ..store.schema import (
     sizes,
 )
 from ..system.atomic_files import rename_durably
+from ..system.descriptors import SQLITE_FULL_SYNC
 from ..system.disk_usage import disk_usage
 from ..version import VERSION
 
@@ -220,6 +221,7 @@ def _back_up(connection: sqlite3.Connection, path: Path, schema: int) -> Path:
     try:
         with closing(sqlite3.connect(temp_path)) as target:
             target.execute("PRAGMA synchronous=FULL")
+            target.execute(SQLITE_FULL_SYNC)
             connection.backup(target)
     except sqlite3.Error:
         temp_path.unlink()  # the disk may be full despite the check above

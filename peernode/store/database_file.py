@@ -16,6 +16,7 @@ from pathlib import Path
 from ..limits import WAL_BYTES_MAX, WRITER_CACHE_BYTES_MAX
 from ..migrations.database import JOURNAL_SINCE, create_tables, is_outdated, migrate
 from ..system.atomic_files import rename_durably, replace_file, sync_directory
+from ..system.descriptors import SQLITE_FULL_SYNC, sync_file
 from .schema import NO_SPACE_ERRNOS, PAGE_BYTES, ReportProgress, decode_text, schema_of
 from .wal_index import connect_writer
 
@@ -49,6 +50,7 @@ def open_writer(
         connection.execute(f"PRAGMA page_size={PAGE_BYTES}")
         _enable_wal(connection, path)
         connection.execute("PRAGMA synchronous=FULL")
+        connection.execute(SQLITE_FULL_SYNC)
         connection.execute(f"PRAGMA cache_size=-{cache_bytes >> 10}")
         if schema_of(connection) < JOURNAL_SINCE or not is_outdated(connection):
             migrate(connection, path, report)
@@ -82,7 +84,7 @@ def open_new(path: Path, old_schema: int, cache_bytes: int) -> sqlite3.Connectio
 def stage_rebuilt(new: Path, path: Path) -> None:
     """Sync the rebuilt database `new`, and rename it so that it replaces `path` at the next `open_writer`."""
     with new.open("rb") as file:
-        os.fsync(file.fileno())
+        sync_file(file.fileno())
     rename_durably(new, path.with_name(f"{path.name}.rebuilt"))
 
 
@@ -169,7 +171,7 @@ def _rewrite_durably(wal: Path) -> None:
         except OSError as error:
             if error.errno not in NO_SPACE_ERRNOS or not hasattr(os, "posix_fadvise"):
                 raise
-            os.fsync(file.fileno())
+            sync_file(file.fileno())
             os.posix_fadvise(file.fileno(), 0, 0, os.POSIX_FADV_DONTNEED)
         else:
-            os.fsync(file.fileno())
+            sync_file(file.fileno())

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 import select
 import socket
 import subprocess
@@ -15,6 +14,8 @@ from pathlib import Path
 from statistics import median
 from threading import Event
 from typing import TypeVar
+
+from peernode.system.descriptors import sync_file
 
 from .driver import RECEIVE_BYTES, LoadDriver, open_driver
 from .protocols import Request, key_of, value_of
@@ -328,7 +329,7 @@ def sync_us(directory: Path, times: int = 200) -> list[float]:
         for _ in range(times):
             began_s = time.perf_counter()
             out.write(bytes(200))
-            os.fdatasync(out.fileno())
+            sync_file(out.fileno(), is_data_enough=True)
             took.append((time.perf_counter() - began_s) * 1e6)
     file.unlink()
     return took

@@ -6,7 +6,6 @@ would otherwise surface only at the next restart or reconnect.
 
 from __future__ import annotations
 
-import os
 import tempfile
 from collections.abc import Callable, Iterator
 from contextlib import suppress
@@ -39,6 +38,7 @@ from ...net.address import is_loopback, is_own_machine, join_address, resolve_ad
 from ...net.local_addresses import external_hosts, reaches_listener
 from ...responses import NodeFinding, ProbeReport
 from ...runtime.data_dir import DataDirError
+from ...system.descriptors import sync_file
 from ...system.disk_usage import disk_usage
 from ..keyspace import voter_view
 from .advisories import advisory_findings, check_sites
@@ -215,7 +215,7 @@ def measure_fsync_s(directory: Path) -> float:
         for _ in range(FSYNC_SAMPLES):
             started_s = perf_counter()
             file.write(b"\0")
-            os.fsync(file.fileno())
+            sync_file(file.fileno())
             durations_s.append(perf_counter() - started_s)
     return min(durations_s)
 

@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 import json
-import os
 from contextlib import suppress
 from pathlib import Path
 from typing import NamedTuple
+
+from ...system.descriptors import sync_file
 
 
 class DirectorySettings(NamedTuple):
@@ -25,7 +26,7 @@ def save_settings(history: Path, settings: DirectorySettings) -> None:
         with suppress(OSError), path.open("w") as file:
             json.dump(settings, file)
             file.flush()
-            os.fsync(file.fileno())
+            sync_file(file.fileno())
 
 
 def read_settings(history: Path) -> DirectorySettings | None:

@@ -17,6 +17,7 @@ from zlib import crc32
 import msgpack
 
 from ...limits import EARLIER_CONTENTS_KEPT
+from ...system.descriptors import SQLITE_FULL_SYNC
 from ..forgotten_deletes import stored_ms_of
 from ..versions import ItemVersion
 from .path_versions import ABSENT, CONFLICT_SUFFIX, FILE, LINK, Distrust, PathRecord, PathState
@@ -150,6 +151,7 @@ class StateDb:
         self.changed_ms = 0
         """The time of the newest version that the directory has applied or sent, including deletes."""
         self._connection = sqlite3.connect(path)
+        self._connection.execute(SQLITE_FULL_SYNC)
         self._connection.executescript(SCHEMA)
         self.meta: dict[str, int] = dict(self._connection.execute("SELECT name, value FROM facts"))
         self.volumes = dict(self._connection.execute("SELECT path, identity FROM volumes"))

@@ -11,6 +11,7 @@ from functools import cached_property
 from pathlib import Path
 from typing import Any
 
+from ...system.descriptors import SQLITE_FULL_SYNC
 from ..database_lock import locked_for_writing, restore_lock_file
 from ..main_loop import invalid_error
 from ..sqlite_damage import Verdict, judge_file
@@ -82,6 +83,7 @@ class SqliteBackend(Backend):
         try:
             self.run("PRAGMA foreign_keys=OFF")
             self.run("PRAGMA synchronous=FULL")  # a lost commit would make a sent row look new
+            self.run(SQLITE_FULL_SYNC)
             self.run("SELECT count(*) FROM sqlite_master")
         except sqlite3.DatabaseError as error:
             self.close()

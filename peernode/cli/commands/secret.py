@@ -12,6 +12,7 @@ from shlex import quote
 import click
 
 from ...client import PeernodeError
+from ...system.descriptors import sync_file
 from ...text.pasted_input import normalize_pasted
 from .. import argument_parsers
 from ..confirmations import call_confirmed
@@ -94,7 +95,7 @@ def write_private_files(contents: dict[Path, bytes]) -> None:
                     undo.callback(path.unlink)
                     file.write(content)
                     file.flush()
-                    os.fsync(file)
+                    sync_file(file)
             except OSError as error:
                 hint = "choose a new file name in an existing directory; to reuse a cluster key, pass --key"
                 raise PeernodeError(

@@ -22,6 +22,7 @@ from pathlib import Path
 from typing import IO, BinaryIO, TypedDict, get_type_hints
 
 from ...client import PeernodeError
+from ...system.descriptors import sync_file
 from .backup_file import GZIP_ERRORS
 
 FORMAT = 1
@@ -131,7 +132,7 @@ class ArchiveReader:
                 self._digest.update(piece)
                 file.write(piece)
             file.flush()
-            os.fsync(file.fileno())
+            sync_file(file.fileno())
 
     @contextmanager
     def _reporting_damage(self) -> Iterator[None]:

@@ -24,7 +24,7 @@ from peernode.protocol.core.blob_format import chunk_of
 from peernode.protocol.limits import CHUNK_BYTES_MAX
 
 from ...system.atomic_files import sync_directory
-from ...system.descriptors import open_fd
+from ...system.descriptors import open_fd, sync_file
 from ...system.disk_usage import chunk_reserve_bytes, disk_usage
 
 CHUNKS_DIRECTORY = "chunks"
@@ -129,8 +129,8 @@ class ChunkFiles:
             while unwritten:
                 unwritten = unwritten[os.write(descriptor, unwritten[:sync_bytes]) :]
                 if unwritten:
-                    os.fsync(descriptor)
-            os.fsync(descriptor)
+                    sync_file(descriptor)
+            sync_file(descriptor)
             os.replace(temporary, name)
         except OSError:
             Path(temporary).unlink(missing_ok=True)

@@ -160,7 +160,7 @@ def compares_soon() -> None:
 
 def syncs_as_tmpfs() -> None:
     """Leave the pages of a user's file dirty, so that a later write through a mapping changes no timestamp."""
-    directory_io.sync_file = transfers.sync_file = lambda _: None
+    directory_io.sync_if_supported = transfers.sync_if_supported = lambda _: None
 
 
 def starts_soon() -> None:

@@ -27,7 +27,7 @@ class Disk:
             if os.path.samestat(directory.stat(), status):
                 self._names[directory] = self._list(directory)
 
-    def sync_file(self, descriptor):
+    def sync_if_supported(self, descriptor):
         path = f"/proc/self/fd/{descriptor}"
         if any(os.readlink(path).startswith(f"{it}/") for it in self._names):  # noqa: PTH115
             inode = self._hold(path)
@@ -88,7 +88,9 @@ def syncing_to(disks, before_sync):
         before_sync()
         status = os.fstat(descriptor)
         for disk in disks:
-            disk.sync_directory(status) if stat.S_ISDIR(status.st_mode) else disk.sync_file(descriptor)
+            disk.sync_directory(status) if stat.S_ISDIR(status.st_mode) else disk.sync_if_supported(
+                descriptor
+            )
 
     def syncfs(descriptor):
         before_sync()

@@ -21,7 +21,7 @@ from itertools import chain
 from pathlib import Path
 
 from ....limits import BRIDGED_BYTES_MAX, SYNCED_FILE_DEFAULT_BYTES
-from ....system.descriptors import open_fd, sync_file
+from ....system.descriptors import open_fd, sync_file, sync_if_supported
 from ....text.progress import size_text
 from ..ignore.rules import IGNORE_FILE, TEMP_PREFIX
 from ..path_versions import (
@@ -138,7 +138,7 @@ class SyncedDirectory:
         """Rename a file durably within its directory. `new_path` must not exist."""
         with self._open_writable_parent(path) as (parent, name):
             rename_at(parent, name, new_path.rpartition(b"/")[2], NO_REPLACE)
-            os.fsync(parent)
+            sync_file(parent)
 
     def can_move(self, path: bytes, destination: Path) -> bool:
         """Return whether a file can be renamed into the directory `destination`, and has no other name."""
@@ -205,7 +205,7 @@ class SyncedDirectory:
                         names[path] = new_temp_name()
                         file = stack.enter_context(new_file(parent, names[path], body.content))
                         summaries[path], files[path] = set_metadata(file, self._owned(path, body)), file
-                durable = files.keys() - sync_together(files, os.fsync).keys()
+                durable = files.keys() - sync_together(files, sync_file).keys()
             self._prepared = {path: (names[path], summaries[path]) for path in durable}
             for path in names.keys() - durable:
                 self._remove_beside(path, names[path])
@@ -279,7 +279,7 @@ class SyncedDirectory:
                 signature = signature_of(os.fstat(file))
                 if is_large_file(signature):
                     self.remember(path, signature, self._large_contents[path][1])
-                sync_file(file)
+                sync_if_supported(file)
         return signature
 
     def sync_ahead(self, paths: Collection[bytes]) -> None:
@@ -292,7 +292,7 @@ class SyncedDirectory:
                     if state.kind in (FILE, DIRECTORY):
                         files[path] = stack.enter_context(self.open_file(path))
                         self._synced_ahead[path] = signature, state.summary
-            self._synced_ahead.update(sync_together(files, sync_file))
+            self._synced_ahead.update(sync_together(files, sync_if_supported))
 
     def sync_change(self, path: bytes, state: PathState) -> None:
         """Sync what another program has written to `path`, which was read as `state`.
@@ -305,7 +305,7 @@ class SyncedDirectory:
             synced and synced == (self.signature(path), state.summary)
         ):
             with self.open_file(path) as file:
-                sync_file(file)
+                sync_if_supported(file)
         self._unsynced.add(path)
 
     def sync(self) -> None:
@@ -324,11 +324,11 @@ class SyncedDirectory:
                             files[directory] = os.dup(parent)
                             stack.callback(os.close, files[directory])
                         else:
-                            sync_file(parent)
+                            sync_if_supported(parent)
                 except OSError as error:
                     if error.errno not in (*MISSING_PATH_ERRNOS, errno.EACCES):
                         raise
-            for failure in sync_together(files, sync_file).values():
+            for failure in sync_together(files, sync_if_supported).values():
                 raise failure
         self._unsynced.clear()
 
@@ -469,7 +469,7 @@ def new_file(parent: int, name: bytes, content: bytes) -> Iterator[int]:
 def finish_file(file: int, body: PathState) -> PathState:
     """Apply the metadata in `body` to a newly written file, sync it, and return its summary."""
     summary = set_metadata(file, body)
-    os.fsync(file)
+    sync_file(file)
     return summary
 
 

@@ -8,6 +8,7 @@ from collections.abc import Iterable
 from contextlib import suppress
 
 from ....limits import FILE_SPACE_RESERVE_BYTES_MAX, FILE_SPACE_RESERVE_BYTES_MIN, FILE_UNSYNCED_BYTES_MAX
+from ....system.descriptors import sync_file
 from ....system.disk_usage import disk_usage
 from ....text.progress import size_text
 from ..ignore.rules import TEMP_PREFIX
@@ -47,9 +48,9 @@ class StagedFile:
                     file.write(chunk)
                     self._evict()
                 if written - synced >= FILE_UNSYNCED_BYTES_MAX:
-                    os.fsync(self.fd)
+                    sync_file(self.fd)
                     synced = written
-        os.fsync(self.fd)
+        sync_file(self.fd)
         self._evict()
         self._reopen_read_only()
 

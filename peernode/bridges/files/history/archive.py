@@ -35,7 +35,7 @@ import msgpack
 
 from ....limits import FILE_HISTORY_BYTES_MAX
 from ....system import daemon_registry
-from ....system.descriptors import open_fd
+from ....system.descriptors import open_fd, sync_file
 from ....system.disk_usage import disk_usage
 from ...age_clock import DOWNTIME_SHARE, AgeClock, Reading
 from ...cluster_clock import TOLERANCE_MS
@@ -232,7 +232,7 @@ class Archive:
 
     def _adopt(self, name: str) -> None:
         with self.open_directory() as directory:
-            os.fsync(directory)
+            sync_file(directory)
         self._register(*classified(name, (self.path / name).lstat()))
         for pinned in self._pin(name):
             with suppress(FileNotFoundError):  # a large file may be moved here later

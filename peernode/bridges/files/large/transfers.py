@@ -16,7 +16,7 @@ from queue import PriorityQueue
 from ....client import Client, PeernodeError
 from ....client.blobs import Blobs, chunk_of, reference_of
 from ....limits import FILE_TRANSFERS_MAX
-from ....system.descriptors import sync_file
+from ....system.descriptors import sync_if_supported
 from ..disk.directory_io import SyncedDirectory, signature_of
 from ..disk.staged_file import StagedFile
 from ..path_versions import LargeContent, StatSignature, size_of, times_of
@@ -69,7 +69,7 @@ class Transfer:
         if not fraction_ns:  # another write within the same tick would leave the signature unchanged
             self.released.wait(min(COARSE_TICK_S, changed_s + COARSE_TICK_S - time.time()))
         with directory.open_file(self.path) as file:
-            sync_file(file)  # the merge must sync it, and would wait too long
+            sync_if_supported(file)  # the merge must sync it, and would wait too long
             for chunk in self._counted(read_chunks(file)):
                 if signature_of(os.fstat(file)) != signature:
                     break

@@ -12,7 +12,7 @@ from collections.abc import Callable
 from contextlib import AbstractContextManager
 from pathlib import Path
 
-from ....system.descriptors import open_fd
+from ....system.descriptors import open_fd, sync_file
 from ..disk.directory_io import OPEN_DIRECTORY_FLAGS, create_at
 from ..disk.staged_file import StagedFile
 from ..ignore.rules import TEMP_PREFIX
@@ -66,5 +66,5 @@ class SavedFiles:
             target = target.with_name(f"{target.name}+")
         with open_fd(os.fsencode(target.parent), OPEN_DIRECTORY_FLAGS, None) as parent:
             create_at(parent, os.fsencode(target.name), body, staged)
-            os.fsync(parent)
+            sync_file(parent)
         return target

@@ -13,6 +13,7 @@ from pathlib import Path
 
 from ....client import PeernodeError
 from ....system.atomic_files import sync_directory
+from ....system.descriptors import sync_file
 from ...main_loop import invalid_error
 from ..shared.page_checksums import (
     ROLLBACK_MODE,
@@ -101,9 +102,9 @@ def write_database(
                 "the recovered pages do not match the checksum of their state, so no file was written",
                 hint="a part of the history may have just expired; try again",
             )
-        os.fsync(file)
+        sync_file(file)
         write_all(file, first_page, 0)
-        os.fsync(file)
+        sync_file(file)
         sync_directory(target.parent)
     except BaseException:
         target.unlink()

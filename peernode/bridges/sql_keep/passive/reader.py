@@ -20,7 +20,7 @@ from contextlib import suppress
 from heapq import nlargest
 from pathlib import Path
 
-from ....system.descriptors import sync_file
+from ....system.descriptors import sync_if_supported
 from ..shared import page_checksums
 from ..shared.file_permissions import PERMISSIONS
 from ..shared.page_checksums import (
@@ -193,13 +193,13 @@ class PassiveFile:
             # A journal that may not be read has appeared after the snapshot.
             with suppress(PermissionError), opened(self.path, suffix) as log:
                 if log is not None:
-                    sync_file(log)
+                    sync_if_supported(log)
         if self._open is not None:
-            sync_file(self._open.descriptor)
+            sync_if_supported(self._open.descriptor)
         # A commit may consist in deleting the journal.
         with suppress(PermissionError), opened(self.path.parent, "") as directory:
             if directory is not None:
-                sync_file(directory)
+                sync_if_supported(directory)
 
     def _take_snapshot(self) -> None:
         if self._open is not None and self._open.is_replaced:

@@ -8,7 +8,6 @@ overlaid with that file.
 from __future__ import annotations
 
 import json
-import os
 import tempfile
 from collections.abc import Iterator
 from contextlib import suppress
@@ -19,6 +18,7 @@ from typing import NamedTuple
 from ....client import Client, NotFound
 from ....migrations.sender_state import remove_previous_database
 from ....system.atomic_files import replace_file, sync_directory
+from ....system.descriptors import sync_file
 from ..copies.recovery import write_database
 from ..passive.spool import check_room
 from ..shared.page_checksums import WORD, FileHead, PageChecksums
@@ -70,7 +70,7 @@ class PreviousVersion:
                     file.seek(kept.page_count * (WORD.size + kept.head.page_bytes))
                     file.writelines(WORD.pack(number) + patch.read(number) for number in numbers)
                     file.flush()
-                    os.fsync(file)
+                    sync_file(file)
                 self._save(Kept(kept.head, [anchor.total, image.total], kept.page_count + len(numbers)))
                 return True
         self._path.unlink()

@@ -18,6 +18,7 @@ from itertools import chain
 from itertools import count as count_from
 from pathlib import Path
 
+from ....system.descriptors import SQLITE_FULL_SYNC, sync_file
 from ...sqlite_sharing import is_wal_newer, save_without_wal, saved_copy_path
 from . import page_checksums
 from .chunk_reader import ChunkReader
@@ -264,7 +265,7 @@ class SqliteFile:
         """Make all commits so far survive a power cut, whatever the application's setting of `synchronous`."""
         if self._wal is not None:
             self._wal.sync()
-        os.fsync(self._file)
+        sync_file(self._file)
 
     def checkpoint(self) -> bool:
         """Copy the WAL into the file without the write lock. Return whether no frame is left to copy.
@@ -464,6 +465,7 @@ class SqliteFile:
                 self.path, timeout=self.busy_timeout_s, isolation_level=None, check_same_thread=False
             )
             self._connection.execute("PRAGMA writable_schema=ON")  # the schema may come from a newer SQLite
+            self._connection.execute(SQLITE_FULL_SYNC)
         return self._connection
 
     def _scan_changes(self) -> PageReader:

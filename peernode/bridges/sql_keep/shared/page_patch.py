@@ -18,6 +18,7 @@ from pathlib import Path
 from typing import Self
 
 from ....limits import KEPT_FILE_FREE_BYTES_MIN
+from ....system.descriptors import sync_file
 from ....system.disk_usage import disk_usage
 from ....text.progress import size_text
 from ...history_space import SpaceNeeded
@@ -183,7 +184,7 @@ class PagePatch:
         write_all(file, first_page, 0)
         os.ftruncate(file, count * size)
         prepare(file)
-        os.fsync(file)
+        sync_file(file)
         status = os.fstat(file)
         if not install(self._image.path, path):
             return None

@@ -9,7 +9,7 @@ from contextlib import suppress
 from pathlib import Path
 
 from ....system.atomic_files import sync_directory
-from ....system.descriptors import open_fd
+from ....system.descriptors import open_fd, sync_file
 from .page_checksums import PageReader
 from .tamper_detection import SUFFIXES, lstat_or_none
 from .wal import DatabaseBusy, write_all
@@ -32,7 +32,7 @@ def create(
                 prepare(file.fileno())
                 file.writelines(map(read, range(1, count + 1)))
                 file.flush()
-                os.fsync(file.fileno())
+                sync_file(file.fileno())
             if install(temporary, path):
                 return
         finally:
@@ -72,7 +72,7 @@ def fill(path: Path, read: PageReader, count: int) -> None:
                 for number in numbers:
                     page = read(number)
                     write_all(file, page, (number - 1) * len(page))
-                os.fsync(file)
+                sync_file(file)
         except OSError:
             os.ftruncate(file, 0)
             raise

@@ -22,6 +22,7 @@ from ....limits import SENT_VERSIONS_SAVED_MAX, WRITER_TERMS_KEPT
 from ....migrations.sender_state import current_ending, current_fields
 from ....system.atomic_files import replace_file, sync_directory
 from ....system.daemon_registry import make_directories
+from ....system.descriptors import sync_file
 from ...database_lock import sender_directory
 from ...sqlite_sharing import saved_copy_path
 from ..passive.file_mark import FileMark
@@ -357,7 +358,7 @@ def _write_state(path: Path, fields: dict[str, object]) -> None:
         if len(saved) == len(content) and len(differing) <= 1:
             for sector in differing:
                 write_all(file.fileno(), content[sector], sector.start)
-            os.fsync(file.fileno())
+            sync_file(file.fileno())
             return
     with replace_file(path, Path(f"{path}.new"), mode=0o666) as file:
         os.fchmod(file.fileno(), 0o644)  # the sender of a recovered file may be another user

@@ -19,6 +19,7 @@ from itertools import chain, islice
 from pathlib import Path
 from typing import NamedTuple
 
+from ....system.descriptors import sync_file
 from ...sqlite_locks import (
     ATTACHED_BYTE,
     CHECKPOINT_BYTE,
@@ -128,7 +129,7 @@ class WalFiles:
                 path.unlink(missing_ok=True)
 
     def sync(self) -> None:
-        os.fsync(self._log)
+        sync_file(self._log)
 
     def copy_owner(self, database: os.stat_result) -> None:
         copy_owner(database, self._log)
@@ -249,7 +250,7 @@ class WalFiles:
             write_all(self._log, b"".join(packed), self._offset(frame_index))
             numbers.extend(number for number, _, _ in batch)
             checksums, frame_index = running[-1], frame_index + len(batch)
-        os.fsync(self._log)
+        sync_file(self._log)
         self._index_frames(end.frames, numbers)
         if not end.frames:
             # A reader without write access to the index needs a read mark that another process has set.

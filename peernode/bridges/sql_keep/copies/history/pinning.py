@@ -19,6 +19,7 @@ from itertools import islice
 from pathlib import Path
 
 from .....system.atomic_files import sync_directory
+from .....system.descriptors import sync_file
 from .....system.disk_usage import disk_usage
 from ....history_space import PINNED_S, available_bytes
 from ...shared.database import SqliteFile
@@ -161,7 +162,7 @@ class StatePinner:
                 with (temporary / name).open("xb") as file:
                     file.write(encoded)
                     file.flush()
-                    os.fsync(file)
+                    sync_file(file)
             sync_directory(temporary)
             temporary.rename(target)
             sync_directory(log.directory)

@@ -20,6 +20,7 @@ from typing import Protocol
 from .....limits import FILE_HISTORY_BYTES_MAX
 from .....system.atomic_files import sync_directory
 from .....system.daemon_registry import make_directories
+from .....system.descriptors import sync_file
 from .....system.disk_usage import disk_usage
 from ....age_clock import DOWNTIME_SHARE, AgeClock, Reading
 from ....database_lock import home_directory, name_in_home
@@ -129,10 +130,10 @@ class SegmentLog:
     def sync(self) -> None:
         """Make the newest segment durable, also if an earlier process wrote it."""
         if self._name:
-            os.fsync(self._file)
+            sync_file(self._file)
         elif self.sizes:
             with suppress(OSError), (self.directory / max(self.sizes)).open("rb") as file:
-                os.fsync(file)
+                sync_file(file)
 
     def close(self) -> None:
         if self._name:
