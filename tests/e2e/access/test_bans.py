@@ -147,8 +147,18 @@ def test_marks_follow_the_id_and_not_the_name(daemons):
         assert "from_revoked" not in str(node.call("user.list"))
 
 
+def grant_reading(node, prefix):
+    node.call(
+        "user.grant", name="app", level="read", scope="keys", keyspace="default", prefix=prefix, wait_ms=0
+    )
+
+
+def granted_prefixes(node):
+    return [grant["prefix"] for grant in node.call("user.list")[0]["grants"]]
+
+
 def test_name_added_on_both_sides_of_a_partition(daemons):
-    """`user list` and `doctor` report the merged user, until it is removed and added again."""
+    """Only the grant that both sides gave is in force. `user list` and `doctor` report the merged user."""
     a, b = daemons.start("ab", may_be_cut=True)
     await_first_syncs(a, b)
     cut(a, b)
@@ -157,10 +167,15 @@ def test_name_added_on_both_sides_of_a_partition(daemons):
         with daemon.connect() as node:
             for method in ("user.add", "user.password"):
                 node.call(method, name="app", wait_ms=0)
+            for prefix in ("shared/", f"{daemon.name}/"):
+                grant_reading(node, prefix)
     cut(a)
     cut(b)
     with a.connect() as node:
-        wait_until(lambda: len(node.call("user.log")) == 4)
+        wait_until(lambda: len(node.call("user.log")) == 8)
+        assert granted_prefixes(node) == [b"shared/"]
+        grant_reading(node, "b/")
+        assert granted_prefixes(node) == [b"b/", b"shared/"]
         assert "added separately on a, b" in daemons.command("--node", "a", "user", "list").stdout
         assert "the user app was added separately" in daemons.command("--node", "a", "doctor").stdout
         node.call("user.remove", name="app", wait_ms=0)
