@@ -123,10 +123,13 @@ class Appointments:
         advantage = is_last_resort(own) - is_last_resort(first.record)
         if advantage > 0 or (advantage == 0 and (candidates.is_stopping or own.cannot_store)):
             return view.followed_by(holder_of(first))
-        others = [member for member in members if member is not first and not is_last_resort(member.record)]
-        if not others or is_last_resort(first.record) or candidates.is_stopping:
+        # A new member's record does not say yet that it is behind NAT, so this node must have dialed it.
+        suitable = [member for member in members if member.is_dialable and not is_last_resort(member.record)]
+        backup = next((member for member in suitable if not member.record.witness), None)
+        arbiter = next((member for member in suitable if member is not backup), None)
+        if backup is None or arbiter is None or candidates.is_stopping:
             return None
-        return view.followed_by(view.decider, holder_of(first), holder_of(others[0]))
+        return view.followed_by(view.decider, holder_of(backup), holder_of(arbiter))
 
     def _send_probe(self, turn: Turn, view: View, planned: View) -> None:
         number, holder = next(self._numbers), (planned.backup or planned.decider).node
