@@ -54,7 +54,10 @@ class IndirectRules:
         self._majority_since_s, self._majority_until_s = inf, -inf
         self._alive_count = 0
         self._is_hub = False
-        """Whether a member behind NAT has dialed this node, so that all such members can be expected to."""
+        """Whether a member behind NAT has dialed this node, so that all such members can be expected to.
+
+        One that this node can dial does not count, because it may be in the same site.
+        """
         self._chain_until_s = -inf
         self.deadline_s = inf
 
@@ -74,7 +77,10 @@ class IndirectRules:
         self._is_hub = (
             not self._routes.is_behind_nat
             and any(
-                member.record.is_behind_nat and self._dialer.direct_link(member.node) for member in expected
+                member.record.is_behind_nat
+                and not member.is_dialable
+                and self._dialer.direct_link(member.node)
+                for member in expected
             )
             and not self._waits_until(self._chain_until_s, now_s)
         )
