@@ -67,10 +67,14 @@ class ManifestBuilder:
         self._extra_count += 1
         return self._extra_count <= MANIFEST_REPLACED_MAX
 
+    @property
+    def has_more(self) -> bool:
+        return bool(self._origins or self._extra_seqs)
+
     def next_parts(self, store: Store, seqs_max: int) -> tuple[ManifestPart, ...]:
         """Return the manifest parts for the next chunk, or an empty tuple if all have been returned."""
         parts: list[ManifestPart] = []
-        while seqs_max > 0 and (self._origins or self._extra_seqs):
+        while seqs_max > 0 and self.has_more:
             if self._origins:
                 origin, seqs = self._next_stored(store, seqs_max)
                 listed = [] if origin in self._late_origins else seqs

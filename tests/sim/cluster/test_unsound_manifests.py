@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from functools import partial
+from itertools import count
 
 import pytest
 from msgspec.structs import replace
@@ -11,7 +12,7 @@ from peernode.protocol.antientropy.sender import SyncSender
 from peernode.protocol.replica.digests import StoreDigests
 from peernode.protocol.replica.manifest import ManifestBuilder
 
-from ..mutation import caught_by, mutants_of, noop, planted, scripts_of
+from ..mutation import caught_by, mutants_of, noop, planted, scripts_of, wrap
 from .checks import require
 from .scripted import KEY, KEYSPACE, ScriptedCluster
 from .stranded_writes import started
@@ -61,16 +62,35 @@ def sender_keeps_writing() -> None:
     with planted(lambda patch: patch.setattr(StoreDigests, "suspect_loss", suspect_loss)):
         cluster = with_absent_node()
         source, other, away = cluster.nodes
+        cluster.lose_batches(away)  # gossip would repeat the delete
+        cluster.hold_pulls(away, 5)  # both nodes dial, and the second link would end the session
         cluster.link(source, away)
-        for step in range(10_000):
-            if source.node.components.sync_sender.manifests_sent:
+        cluster.advance(4)
+        steps = count()
+        for _ in range(2_000):
+            if cluster.value(away, b"gone") is None:
                 break
             if any(it.manifest and it.manifest.check for it in source.node.components.replica.scans.values()):
+                step = next(steps)
                 write = partial(cluster.delete if step % 5 == 0 else cluster.put, (source, other)[step % 2])
                 write(b"other/%d" % (70 - step % 70))
             cluster.advance(0.002)
-        cluster.advance(2)
         require(cluster.value(away, b"gone") is None, "the manifest is not applied")
+
+
+def sender_keeps_overwriting_a_key() -> None:
+    """No round trip of the session passes without a write."""
+    cluster = with_absent_node()
+    source, _, away = cluster.nodes
+    cluster.lose_batches(away)
+    cluster.link(source, away)
+    for _ in range(4_000):
+        if cluster.value(away, b"gone") is None:
+            return
+        if source.node.components.replica.scans:
+            cluster.put(source)
+        cluster.advance(0.002)
+    require(False, "starved: the manifest never ends")
 
 
 def test_a_row_with_an_altered_sequence_number_erases_nothing():
@@ -88,6 +108,16 @@ def trusts_its_disk(patch):
 def expects_replaced_rows(patch):
     """An entry that is replaced before the manifest reaches it counts as lost."""
     patch.setattr(ManifestBuilder, "on_changed", noop)
+
+
+@caught_by(sender_keeps_overwriting_a_key, "starved")
+def ends_only_when_idle(patch):
+    """The last chunk has no parts, so it waits for a round trip in which no entry is replaced."""
+
+    def send(original, self, turn, link, session, chunk):
+        original(self, turn, link, session, replace(chunk, last=False) if chunk.manifest_parts else chunk)
+
+    wrap(patch, SyncSender, "_send", send)
 
 
 MUTANTS = mutants_of(__name__)
