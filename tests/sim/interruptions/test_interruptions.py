@@ -98,7 +98,7 @@ def takes_an_orphan_for_a_new_counter(patch):
     patch.setattr(uncovered_writes, "is_copy", lambda entry: entry.is_lifted)
 
 
-@caught_by(schedules.late_counter_is_rewritten_as_an_orphan, "R2|C1")
+@caught_by(schedules.late_counter_is_rewritten_and_its_holder_pulls_first, "R2|C1")
 def orphan_beats_its_delete(patch):
     """The copy wins against the tombstone that answers it, like a counter that was created after a purge."""
     patch.setattr(gc_horizon, "is_copy", noop)
@@ -212,7 +212,7 @@ def announces_nothing(patch):
 MUTANTS = mutants_of(__name__)
 
 
-@pytest.mark.parametrize("script", scripts_of(MUTANTS))
+@pytest.mark.parametrize("script", [*scripts_of(MUTANTS), schedules.late_counter_is_rewritten_as_an_orphan])
 def test_schedule_passes(script):
     """Each schedule that catches a mutant passes without it."""
     script()
