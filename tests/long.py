@@ -51,7 +51,7 @@ SUBJECTS = {
         is_simulation=True,
     ),
     "scale": Part(
-        "large clusters and many writers",
+        "clusters of 80 members, and thousands of short-lived writers",
         "membership, gossip or version vectors",
         SCALE,
         ("-n", "2"),
@@ -77,7 +77,7 @@ SUBJECTS = {
         ("-s", "-k", "not test_event_alone"),  # that test only replays an event of a failed year
     ),
     "networks": Part(
-        "sites behind real routers",
+        "sites behind real routers, and the longest outages of each profile",
         "links, failure detection or the shops recipe",
         ("tests/e2e/nat",),
         ("-n", "3", *BY_FILE),
@@ -99,11 +99,13 @@ SUBJECTS = {
         ("-n", "2", *BY_FILE, "--timeout", "900"),
     ),
     "pythons": Part(
-        "other Python builds and the oldest dependencies", "a dependency", ("tests/test_environments.py",)
+        "other Python builds and the oldest dependencies and SQLite",
+        "a dependency",
+        ("tests/test_environments.py",),
     ),
     "platforms": Part(
         "ARM under emulation, a real systemd, and the Dockerfile",
-        "a system call, a unit, the shops recipe or the image",
+        "a system call, a unit, the shops recipe, the steps of an upgrade or the image",
         ("tests/platforms",),
     ),
 }

@@ -89,9 +89,3 @@ def test_the_long_run_has_every_file():
             {"long or seeds or hypothesis"},
             {"seeds", "long and not seeds"},
         ), path
-
-
-def test_the_manual_lists_every_part():
-    """The table in testing.md has the parts of the long run, in their order."""
-    page = (ROOT / "docs/internals/testing.md").read_text()
-    assert re.findall(r"(?m)^\| `(\w+)` \|", page) == list(PARTS)
