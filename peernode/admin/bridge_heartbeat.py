@@ -7,7 +7,6 @@ arrives when the disk is full, and an idle bridge causes no writes.
 from __future__ import annotations
 
 from collections.abc import Iterator
-from dataclasses import dataclass
 from typing import Annotated
 
 import msgspec
@@ -32,8 +31,7 @@ class BridgeHeartbeat(Params, frozen=True):
     problems: Annotated[tuple[BoundedText, ...], msgspec.Meta(max_length=BRIDGE_PROBLEMS_MAX)] = ()
 
 
-@dataclass
-class RunningBridge:
+class RunningBridge(msgspec.Struct):
     """The last heartbeat of a bridge, and the time of its last request other than a plain `kv.get`."""
 
     heartbeat: BridgeHeartbeat

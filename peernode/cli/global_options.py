@@ -13,10 +13,9 @@ import re
 import sys
 import time
 from collections.abc import Callable, Iterator
-from dataclasses import dataclass
 from pathlib import Path
 from shlex import quote
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar
 
 import click
 from click.core import ParameterSource
@@ -107,8 +106,7 @@ class Size(NumberType):
         return int(float(number) * (1000 if suffix == "b" else 1024) ** " kmgt".index(prefix or " "))
 
 
-@dataclass(frozen=True, slots=True)
-class Context:
+class Context(NamedTuple):
     """The global options of one CLI invocation, with methods to connect to the daemon that they select."""
 
     socket: str | None

@@ -6,7 +6,7 @@ Stdout, the output of a child process, and the error with which a command exits 
 from __future__ import annotations
 
 import time
-from dataclasses import asdict, dataclass, replace
+from dataclasses import asdict, dataclass
 
 from ..text.point_in_time import format_time
 from ..text.progress import ProgressBar
@@ -33,4 +33,4 @@ def timestamped(text: str) -> str:
 def with_timestamps(context: Context, bar: ProgressBar | None = None) -> Context:
     """Return a context whose messages have timestamps. A note that is printed later keeps its original time."""
     output = context.waits.output = TimestampedOutput(**asdict(context.output) | {"bar": bar})
-    return replace(context, output=output, note=lambda text: context.note(timestamped(text)))
+    return context._replace(output=output, note=lambda text: context.note(timestamped(text)))

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import socket
 from contextlib import suppress
-from dataclasses import replace
 from pathlib import Path
 
 from ..system import daemon_registry, pytest_run
@@ -45,4 +44,4 @@ def restore_runtime_files(
 def register_moved(registration: daemon_registry.Registration, address: str) -> None:
     """Update the registration after the address of this machine has changed."""
     with suppress(OSError):  # a failure only makes the hints of other local daemons stale
-        daemon_registry.register(replace(registration, address=address))
+        daemon_registry.register(registration._replace(address=address))

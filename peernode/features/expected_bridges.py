@@ -10,7 +10,6 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Callable
 from contextlib import suppress
-from dataclasses import dataclass
 from itertools import pairwise
 from typing import Annotated, Literal
 
@@ -64,8 +63,7 @@ class BridgeIdentity(msgspec.Struct, frozen=True):
         return self.role == SENDS
 
 
-@dataclass
-class BridgeConnection:
+class BridgeConnection(msgspec.Struct):
     """A running `files`, `sql` or `reply` command, as it has last described itself to the daemon.
 
     `unsent` is what it had not sent when it answered the daemon's request number `answered`.

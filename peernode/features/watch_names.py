@@ -7,9 +7,9 @@ dropped. An application that starts before that would otherwise watch the wrong 
 from __future__ import annotations
 
 from collections.abc import Callable
-from dataclasses import dataclass
 from typing import Any
 
+import msgspec
 from msgspec.structs import replace
 
 from peernode.protocol.core.effects import NewChanges
@@ -25,8 +25,7 @@ StartWatch = Callable[[Api, KvWatch, Responder[WatchResponse], NotificationSink]
 """Handles `kv.watch` for any kind of keyspace."""
 
 
-@dataclass
-class NamedWatch:
+class NamedWatch(msgspec.Struct):
     """A client's watch, and the id of the keyspace that it reads."""
 
     start: StartWatch

@@ -12,8 +12,8 @@ from __future__ import annotations
 
 import ssl
 from collections.abc import Callable, Iterable, Iterator
-from dataclasses import dataclass
 
+import msgspec
 import trio
 
 from peernode.protocol.errors import CloseReason, ProtocolViolation
@@ -47,8 +47,7 @@ class LinkClosedByPeer(Exception):
         self.proof = proof
 
 
-@dataclass
-class TrafficCounters:
+class TrafficCounters(msgspec.Struct):
     """Bytes sent and received on all links of one node, before encryption."""
 
     received: int = 0

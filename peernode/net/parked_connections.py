@@ -13,8 +13,8 @@ from __future__ import annotations
 
 import socket
 from contextlib import suppress
-from dataclasses import dataclass
 
+import msgspec
 import trio
 
 from peernode.protocol.network_profile import PING_MAX_S
@@ -31,8 +31,7 @@ That rate costs up to 9 MB a day, so `economize` lowers it afterwards.
 """
 
 
-@dataclass
-class HeldConnection:
+class HeldConnection(msgspec.Struct):
     """A connection that has been held since `since_s`, with its timeout for acknowledgements."""
 
     sock: trio.socket.SocketType

@@ -4,7 +4,6 @@ The interpreter limits write throughput, and how it was built changes that by a 
 """
 
 import sys
-import sysconfig
 
 ADVICE = (
     "this Python was built without optimizations; "
@@ -21,6 +20,8 @@ def is_slow() -> bool:
 
     A distribution's Python under /usr is assumed to be optimized, although its build settings do not show it.
     """
+    import sysconfig  # imported late, because only `status` needs it
+
     return sys.base_prefix != "/usr" and "--enable-optimizations" not in (
         sysconfig.get_config_var("CONFIG_ARGS") or ""
     )

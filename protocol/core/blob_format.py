@@ -45,7 +45,7 @@ class BlobRef(NamedTuple):
 
 
 def chunk_of(data: bytes) -> Chunk:
-    from blake3 import blake3  # imported late, so that the simulators can run the core on PyPy
+    from blake3 import blake3  # imported late: an idle node does not need it, and PyPy lacks it
 
     return Chunk(blake3(data).digest(), len(data))
 

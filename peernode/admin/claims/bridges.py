@@ -10,9 +10,9 @@ bridge then checks for changes, and reports the result together with that number
 from __future__ import annotations
 
 from collections.abc import Iterator
-from dataclasses import dataclass
 from typing import TypedDict
 
+import msgspec
 import trio
 
 from ...api.api import Api, FeatureState
@@ -46,8 +46,7 @@ failed since the member's start is reported as stopped at once.
 NO_STATE = "it does not report whether all its changes are sent; upgrade and restart it"
 
 
-@dataclass
-class Questions:
+class Questions(msgspec.Struct):
     """Numbers the daemon's requests to its `files` and `sql` commands to report their unsent changes.
 
     `latest` is the last number, and `askers` counts the callers that wait for the answers.

@@ -6,8 +6,7 @@ publishes the result in its member record.
 
 from __future__ import annotations
 
-from dataclasses import dataclass
-
+import msgspec
 import trio
 
 from peernode.protocol.keyspaces.voter_identity import VoterId
@@ -24,8 +23,7 @@ UNREADY = (
 )
 
 
-@dataclass
-class PublishedStatus:
+class PublishedStatus(msgspec.Struct):
     """Whether this node's member record gives `UNREADY` as the reason why it cannot vote."""
 
     is_unready: bool = False

@@ -4,8 +4,9 @@ from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Collection, Iterator, Mapping, Sequence
-from dataclasses import dataclass, field
 from typing import NamedTuple
+
+import msgspec
 
 from peernode.protocol.access.rights import Level, Permission, Scope
 from peernode.protocol.features.leaves.link import KnownLeaf
@@ -23,8 +24,7 @@ BUSY_UNLISTED_S = 5.0
 """How long a sync process (bridge) may be busy without progress before that is listed as a problem."""
 
 
-@dataclass
-class Site:
+class Site(msgspec.Struct):
     """A leaf's row in `leaf.list`, with the leaf's record and status report from which the row is built.
 
     `server_troubles` are the problems that only a member can detect: commands that the leaf should run but does not,
@@ -34,7 +34,7 @@ class Site:
     leaf: KnownLeaf
     summary: Summary | None
     view: Leaf
-    server_troubles: list[Trouble] = field(default_factory=list)
+    server_troubles: list[Trouble] = msgspec.field(default_factory=list)
 
     @property
     def bridges(self) -> Sequence[BridgeSummary]:

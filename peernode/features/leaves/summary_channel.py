@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable
-from dataclasses import dataclass
 from itertools import count
 
+import msgspec
 import trio
 
 from peernode.protocol.features.leaves.link import LeafCloseReason, SetLeafSummary
@@ -46,8 +46,7 @@ It depends on every feature, so the layer above the features passes it in as an 
 """
 
 
-@dataclass
-class UplinkNotes:
+class UplinkNotes(msgspec.Struct):
     """What the I/O layer remembers about a leaf's link, such as the member's name and when the link was last lost."""
 
     member_name: str

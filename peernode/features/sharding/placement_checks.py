@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections.abc import Iterator
 from contextlib import suppress
 from shlex import quote
-from statistics import mean
 
 from peernode.protocol.features.sharding.placement.assignments import ZONE_TAG
 from peernode.protocol.features.sharding.replicas.shard_map import ShardLocation
@@ -159,7 +158,8 @@ def expected_growth(api: Api) -> float:
     complete, to_come = {replica.shard for replica in complete_replicas(api)}, 0.0
     for keyspace in {keyspace for keyspace, _ in complete}:
         all_shards = {(keyspace, index) for index in range(placement_of(shards.definitions[keyspace]).shards)}
-        typical = mean(entries[shard] for shard in all_shards & complete)
+        held = all_shards & complete
+        typical = sum(entries[shard] for shard in held) / len(held)
         incoming = [shard for shard in all_shards - complete if shards.map.me in shards.map.assigned(shard)]
         to_come += sum(max(0, typical - entries.get(shard, 0)) for shard in incoming)
     return to_come / max(1, api.store.queries.content.entries + sum(entries.values()))

@@ -6,9 +6,9 @@ Waiting for a keyspace takes one request for each shard. So that many calls cost
 
 from __future__ import annotations
 
-from dataclasses import dataclass, field
 from weakref import WeakValueDictionary
 
+import msgspec
 import trio
 
 from peernode.protocol.errors import RequestError
@@ -27,17 +27,16 @@ from .routing import ROUTER, shards_of, token_heads_of
 from .services import ServiceCall
 
 
-@dataclass
-class Round:
+class Round(msgspec.Struct):
     """One round of requests to the shards of a keyspace.
 
     It holds the surveys of the calls that it serves, keyed by object identity, and its result once it is `done`.
     """
 
     surveys: dict[int, Survey]
-    heads: list[ScopedHead] = field(default_factory=list)
-    missing: list[MissingData] = field(default_factory=list)
-    done: trio.Event = field(default_factory=trio.Event)
+    heads: list[ScopedHead] = msgspec.field(default_factory=list)
+    missing: list[MissingData] = msgspec.field(default_factory=list)
+    done: trio.Event = msgspec.field(default_factory=trio.Event)
 
 
 class Rounds:

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import socket
 from collections.abc import Sequence
-from dataclasses import dataclass
+
+import msgspec
 
 from ...net.listen_addresses import Listener
 
@@ -19,8 +20,7 @@ RECEIVE_DESTINATION = {
 """The socket option that reports a datagram's destination. It acts on arrival, so set it before `bind`."""
 
 
-@dataclass(frozen=True, slots=True)
-class DnsConfig:
+class DnsConfig(msgspec.Struct, frozen=True):
     """The TCP and the UDP sockets of the DNS frontend, which have the same addresses, and the name of its zone."""
 
     listener: Listener

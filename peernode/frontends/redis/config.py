@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass, field
+import msgspec
 
 from ...net.listen_addresses import Listener
 
@@ -10,8 +10,7 @@ DEFAULT_PORT = 6379
 DEFAULT_CLUSTER_PORT = 6380
 
 
-@dataclass(frozen=True, slots=True)
-class RedisConfig:
+class RedisConfig(msgspec.Struct, frozen=True):
     """The listening sockets and the options of the Redis frontend.
 
     `password` is None if clients need not authenticate. `databases` maps a database number to a keyspace name,
@@ -20,7 +19,7 @@ class RedisConfig:
 
     listener: Listener | None = None
     password: bytes | None = None
-    databases: dict[int, str] = field(default_factory=dict)
+    databases: dict[int, str] = msgspec.field(default_factory=dict)
     locks: tuple[str, ...] = ()
     """Glob patterns of the keys that are treated as cluster-wide locks (`--redis-locks`)."""
     cluster_listener: Listener | None = None

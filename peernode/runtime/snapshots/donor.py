@@ -10,9 +10,9 @@ from contextlib import closing
 
 import msgspec
 import trio
-from blake3 import blake3
 
 from peernode.protocol.antientropy.snapshot.blocks import BlockBuilder, BlockRequest
+from peernode.protocol.core.blob_format import chunk_of
 from peernode.protocol.identity.keys import Ed25519Keys
 from peernode.protocol.limits import SYNC_ROWS_MAX
 from peernode.protocol.replica.store import CorruptRow
@@ -32,7 +32,7 @@ ROWS_PER_S = 60_000
 
 def signed_message(receiver: NodeId, request: bytes, block: bytes) -> bytes:
     """Return what the donor signs: that `block` is its response to this request of this node."""
-    return SIGNATURE_DOMAIN + receiver + blake3(request).digest() + blake3(block).digest()
+    return SIGNATURE_DOMAIN + receiver + chunk_of(request).hash + chunk_of(block).hash
 
 
 class SnapshotDonor:

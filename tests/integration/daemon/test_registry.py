@@ -7,7 +7,6 @@ import socket
 import subprocess
 import sys
 import traceback
-from dataclasses import replace
 from pathlib import Path
 
 import pytest
@@ -63,7 +62,7 @@ def test_restart_during_a_scan_keeps_the_new_registration(
     monkeypatch.setenv("PEERNODE_HOME", str(tmp_path))
     own = process_started(os.getpid()) or "unknown"
     killed = Registration(os.getpid(), "long ago", "a", "dev", "", "", "", str(tmp_path))
-    restarted = replace(killed, started=own)
+    restarted = killed._replace(started=own)
     register(killed)
 
     def start_again(pid: int) -> str:
