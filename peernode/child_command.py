@@ -70,12 +70,7 @@ class ProcessTree:
             env = {**child_environment(), **added, TAGS_VARIABLE: tags}
             process = subprocess.Popen(command, env=env, **pipes)
         except OSError as error:
-            text = f"cannot run {command[0]}: {error.strerror}"
-            hint = (
-                "check the program's path and permissions; usage: "
-                f"{click.get_current_context().command_path} ... -- CMD"
-            )
-            raise PeernodeError(text, code="invalid", hint=hint) from None
+            raise cannot_run_error(command, error.strerror) from None
         self.pid = process.pid
         return process
 
@@ -113,11 +108,13 @@ class ProcessTree:
 def check_command(command: list[str]) -> None:
     """Raise PeernodeError if the command's executable cannot be found, to fail before it is needed."""
     if command and shutil.which(command[0]) is None:
-        hint = (
-            "check the program's path and permissions; usage: "
-            f"{click.get_current_context().command_path} ... -- CMD"
-        )
-        raise PeernodeError(f"cannot run {command[0]}: there is no such program", code="invalid", hint=hint)
+        raise cannot_run_error(command, "there is no such program")
+
+
+def cannot_run_error(command: list[str], reason: str | None) -> PeernodeError:
+    usage = f"{click.get_current_context().command_path} ... -- CMD"
+    hint = f"check the program's path and permissions; usage: {usage}"
+    return PeernodeError(f"cannot run {command[0]}: {reason}", code="invalid", hint=hint)
 
 
 def running_pids(tag: str, root_pid: int | None, known: Collection[int] = ()) -> set[int]:

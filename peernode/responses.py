@@ -12,8 +12,8 @@ InstanceState = Literal["starting", "passing", "failing", "draining"]
 # The cluster
 
 
-class Member(TypedDict):
-    """A member of the cluster, as this node sees it."""
+class MemberSummary(TypedDict):
+    """What both the member list and the roster say of a member."""
 
     name: str
     id: str
@@ -21,16 +21,21 @@ class Member(TypedDict):
     state: MemberState
     why: str
     """A human-readable reason for `state`."""
+    tags: dict[str, str]
+    version: str
+    self: bool
+
+
+class Member(MemberSummary):
+    """A member of the cluster, as this node sees it."""
+
     run: int
     """Identifies the member's current run. It increases each time the member starts."""
     since_ms: int
     rtt_ms: float | None
     """The round-trip time to the member, or None if this node has no link to it."""
-    tags: dict[str, str]
     roles: list[str]
-    version: str
     reached: bool
-    self: bool
     via: str | None
     """The name of the member that relays between this node and the member, or None if none does."""
     behind_nat: bool
@@ -45,17 +50,9 @@ class Member(TypedDict):
     """As in `RosterMember`. It is None too if the member is not on the roster."""
 
 
-class RosterMember(TypedDict):
+class RosterMember(MemberSummary):
     """A member that is present or expected back, even if the member list has dropped it."""
 
-    name: str
-    id: str
-    address: str
-    state: MemberState
-    why: str
-    tags: dict[str, str]
-    version: str
-    self: bool
     present: bool
     """Whether this node or a peer hears the member. For this node itself, it is false while it is cut off."""
     last_seen_ms: int | None

@@ -25,7 +25,6 @@ import trio
 from peernode.protocol.identity.keys import Ed25519Keys
 from peernode.protocol.limits import NAME_CHARS_MAX
 from peernode.protocol.membership.tags import check_tags
-from peernode.protocol.network_profile import Network
 from peernode.protocol.types import NodeId, node_text
 
 from ..client.tunnel.client_certificate import Credential
@@ -211,18 +210,11 @@ async def run(options: RunOptions, environment: Environment) -> bool:
             seeds=admission.seeds,
             secret_id=secret.id if secret is not None else b"",
             secret_created_ms=secret.created_ms if secret is not None else 0,
-            expected_members=options.expect or 0,
-            requires_user=options.require_user,
+            options=options,
             certificate=certificate,
-            network=Network(options.network),
-            dead_after_s=(options.dead_after_ms or 0) / 1000,
             memory=budget_for(options.memory_bytes),
             has_lost_store=has_lost_store,
             tags=tags,
-            votes=options.votes,
-            relays=not options.no_relay,
-            conditions=options.conditions,
-            compresses=not options.no_compression,
             is_witness=only_votes,
             faults=faults,
             socket_group=group,

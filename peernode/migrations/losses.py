@@ -5,20 +5,8 @@ The phrases here are the stored ones, so they stay as they are when a current me
 
 from __future__ import annotations
 
-from typing import NamedTuple
 
-
-class LossFacts(NamedTuple):
-    """The facts in a line of the file `losses`."""
-
-    description: str
-    is_rollback: bool
-    is_recoverable: bool
-
-
-def parse_loss(line: str) -> LossFacts:
-    return LossFacts(
-        description=line.partition(": ")[2],
-        is_rollback="gone from the store" in line,
-        is_recoverable=line.endswith("; this node can recover only the data that other members hold"),
-    )
+def parse_loss(line: str) -> tuple[str, bool, bool]:
+    """Return the description in a line, whether the loss is a rollback, and whether peers may hold the data."""
+    is_recoverable = line.endswith("; this node can recover only the data that other members hold")
+    return line.partition(": ")[2], "gone from the store" in line, is_recoverable

@@ -16,11 +16,9 @@ SQLITE_FULL_SYNC = "PRAGMA fullfsync=ON"
 
 
 @contextmanager
-def open_fd(
-    path: Path | str | bytes, flags: int, parent: int | None = None, mode: int = 0o600
-) -> Iterator[int]:
+def open_fd(path: Path | str | bytes, flags: int, parent: int | None = None) -> Iterator[int]:
     """Yield a descriptor of `path`, which is relative to the open directory `parent`, and close it afterwards."""
-    file = os.open(path, flags, mode, dir_fd=parent)
+    file = os.open(path, flags, 0o600, dir_fd=parent)
     try:
         yield file
     finally:

@@ -143,22 +143,18 @@ class CollectionReader:
         rows = self._store.member_rows(
             [group], last_position(floor), POSITION_MAX, time_ms, [], descending=True
         )
-        staged = [
-            entry
-            for entry in self.staged_rows(prefix).values()
-            if entry.key.startswith(group) and is_active(entry, floor, time_ms)
-        ]
+        staged = self._staged_above(prefix, group, floor, time_ms)
         return max(chain(staged, islice(self.skip_replaced(rows, []), 1)), key=written_of, default=None)
 
     def rows_above(self, prefix: bytes, kind: CollectionKind, floor: int, time_ms: int) -> Iterator[Entry]:
         """Yield the live member rows of `kind` written after the timestamp `floor`, in no particular order."""
         group = group_of(prefix, kind)
-        yield from [
-            entry
-            for entry in self.staged_rows(prefix).values()
-            if entry.key.startswith(group) and is_active(entry, floor, time_ms)
-        ]
+        yield from self._staged_above(prefix, group, floor, time_ms)
         yield from self.stored_rows([group], last_position(floor), POSITION_MAX, time_ms)
+
+    def _staged_above(self, prefix: bytes, group: bytes, floor: int, time_ms: int) -> list[Entry]:
+        staged = self.staged_rows(prefix).values()
+        return [entry for entry in staged if entry.key.startswith(group) and is_active(entry, floor, time_ms)]
 
     def rows_up_to(
         self, prefix: bytes, floor: int | None = None, corrupt: list[bytes] | None = None

@@ -2,11 +2,9 @@
 
 Each node retains the newest tombstones of each keyspace, all tombstones below a minimum age, and those that a sync
 session has yet to send. It purges the others on its own, even if some peers have not received them (see
-replica/gc_horizon.py). Tombstones are purged only while every listed member supports manifests. Keyspaces with
-voters have a further condition (voted_tombstones.py).
+replica/gc_horizon.py). Keyspaces with voters have a further condition (voted_tombstones.py).
 
-A tombstone's age counts from its timestamp or its expiry, whichever is later. Each kind of purge waits until all
-members have the protocol version that introduced it.
+A tombstone's age counts from its timestamp or its expiry, whichever is later.
 """
 
 from __future__ import annotations

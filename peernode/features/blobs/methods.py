@@ -34,7 +34,7 @@ from .handles import HANDLES, Handle
 from .keyspaces import keyspace_id
 from .limits import BLOB_PACED_REST_MAX_S, BLOB_WAIT_MS_MAX
 from .service import blob_service
-from .types import BlobError
+from .types import BlobError, Replication
 from .uploads import Upload
 
 T = TypeVar("T")
@@ -121,14 +121,6 @@ class SealResponse(TypedDict):
     ref: bytes
 
 
-class ReplicateResponse(TypedDict):
-    is_done: bool
-    copies: int
-    copies_needed: int
-    bytes_done: int
-    bytes_remaining: int
-
-
 class StateResponse(TypedDict):
     size: int
     bytes_held: int
@@ -204,19 +196,12 @@ def seal(api: Api, params: BlobChunks, respond: Responder[SealResponse], sink: N
 
 
 def replicate(
-    api: Api, params: BlobReplicate, respond: Responder[ReplicateResponse], sink: NotificationSink
+    api: Api, params: BlobReplicate, respond: Responder[Replication], sink: NotificationSink
 ) -> None:
     """Have other members copy a sealed blob, and report their progress."""
 
-    async def work(upload: Upload) -> ReplicateResponse:
-        progress = await upload.replicate(params.acks, params.wait_ms / 1000)
-        return {
-            "is_done": progress.is_done,
-            "copies": progress.copies,
-            "copies_needed": progress.copies_needed,
-            "bytes_done": progress.bytes_done,
-            "bytes_remaining": progress.bytes_remaining,
-        }
+    async def work(upload: Upload) -> Replication:
+        return await upload.replicate(params.acks, params.wait_ms / 1000)
 
     _run_on_upload(api, sink, params, work, respond)
 

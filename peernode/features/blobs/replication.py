@@ -66,12 +66,18 @@ class Replicator:
         done = sum(
             sorted((min(holder.bytes_held, self._ref.size) for holder in holders), reverse=True)[:needed]
         )
-        return Replication(copies >= needed, copies, needed, done, needed * self._ref.size - done)
+        return {
+            "is_done": copies >= needed,
+            "copies": copies,
+            "copies_needed": needed,
+            "bytes_done": done,
+            "bytes_remaining": needed * self._ref.size - done,
+        }
 
     async def wait(self, acks: int, wait_s: float) -> Replication:
         """Wait for enough promises. Raises `BlobError` if too few members are left; the next call asks all again."""
         with trio.move_on_after(wait_s):
-            while not (self._is_closed or self.state(acks).is_done):
+            while not (self._is_closed or self.state(acks)["is_done"]):
                 if not self._recruit(acks):
                     error = self._too_few_members(acks)
                     self._forget_failures()

@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
-from typing import NamedTuple
+from typing import NamedTuple, TypedDict
+
+import msgspec
 
 from peernode.protocol.errors import RequestError
 
@@ -35,7 +36,7 @@ class BlobProgress(NamedTuple):
     error: str
 
 
-class Replication(NamedTuple):
+class Replication(TypedDict):
     """How many other members hold an uploaded blob. The bytes are summed over the copies that are needed."""
 
     is_done: bool
@@ -45,8 +46,7 @@ class Replication(NamedTuple):
     bytes_remaining: int
 
 
-@dataclass
-class BlobCounters:
+class BlobCounters(msgspec.Struct):
     """Totals since the daemon started. The bytes are those of chunks exchanged with other members."""
 
     bytes_sent: int = 0

@@ -91,7 +91,7 @@ class Uploads:
             return NOT_HELD
         _, needed = self.context.rules.required_holders(keyspace, acks)
         if needed and not any(
-            upload.blob is blob and upload.replicator.state(acks).is_done for upload in self.open
+            upload.blob is blob and upload.replicator.state(acks)["is_done"] for upload in self.open
         ):
             return NOT_REPLICATED
         space, is_released = self.context.catalog[keyspace], False

@@ -85,7 +85,7 @@ class LeafRules:
 
     def __init__(self, api: Api) -> None:
         assert api.node.uplink is not None
-        self._node, self._uplink = api.node, api.node.uplink
+        self._uplink = api.node.uplink
 
     def check_call(
         self, method: str, params: object, needs: Iterable[Permission] | None

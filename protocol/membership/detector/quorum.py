@@ -105,7 +105,7 @@ class ObserverReport(msgspec.Struct, frozen=True):
     suspected: list[bytes] = []
     confirmed: list[bytes] = []
     is_quiet: bool = False
-    """Whether the observer's version has quiet mode, so that an old echo does not mean that it has lost contact."""
+    """Whether the observer has named its neighbors, so that an old echo does not mean that it has lost contact."""
 
     def contact_until_s(self, prefix: bytes) -> float:
         """Return until when the observer counts as in contact with the member whose id starts with `prefix`.

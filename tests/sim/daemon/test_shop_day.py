@@ -30,7 +30,7 @@ from peernode.net.listener import open_listener
 from peernode.protocol.identity.keys import Ed25519Keys
 from peernode.protocol.identity.tickets import Ticket, parse
 from peernode.protocol.inputs import CreateKeyspace, Put
-from peernode.protocol.network_profile import Network
+from peernode.run_options import RunOptions
 from peernode.runtime.data_dir import DataDir
 
 from .network import HOST
@@ -105,10 +105,8 @@ class Machine(Host):
                 setup = serve.DaemonSetup(
                     directory, keys, self.name, f"{self.ip}:{PORT}", listener, uplink, self
                 )
-                setup.network, setup.new_committer = (
-                    Network.METERED if uplink else Network.LAN,
-                    self._committer,
-                )
+                setup.options = RunOptions(network="metered" if uplink else "lan")
+                setup.new_committer = self._committer
                 await serve.serve(setup, self.environment, log, self._stop, self._on_ready)
         finally:
             directory.close()
