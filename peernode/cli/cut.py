@@ -20,8 +20,8 @@ from .formats.directory import Skipped
 from .formats.jsonl import BlobKey
 from .transfer_summary import TransferSummary
 
-OPEN_TIMEOUT_S = 30.0
-"""How long the daemon may need for all its attempts at a cut."""
+OPEN_TIMEOUT_S = 120.0
+"""How long the daemon may need for all its attempts at a cut, on the slowest links."""
 BUSY_WAIT_S = 300.0
 """How long to wait while the node serves the cut of another command."""
 BUSY_POLL_S = 0.2

@@ -37,11 +37,14 @@ Values = Annotated[
 class Prepare(Payload, frozen=True, tag=1):
     """Asks a voter to lock a transaction's keys and vote on it.
 
-    `ops` has one list of operations for each entry of `header.voter_groups`.
+    `ops` has one list of operations for each entry of `header.voter_groups`. `can_wait` is set if there is time for
+    another attempt, so that a hold may refuse this one (cuts/holds.py).
     """
 
+    later_fields = 1
     header: TxnHeader
     ops: list[Ops]
+    can_wait: bool = False
 
 
 class Vote(Payload, frozen=True, tag=2):
@@ -342,12 +345,13 @@ class Steps(Payload, frozen=True):
 
 ROUTES = (MessageRoute(50, Steps, MessageStream.LINK),)
 
-NoVoteReason = Literal["conflict", "stale", "locked", "repeated", "ballot", "epoch", "late", "clock"]
+NoVoteReason = Literal["conflict", "stale", "locked", "held", "repeated", "ballot", "epoch", "late", "clock"]
 """The reason for a NO vote.
 
 - conflict: a key has a newer version than the transaction read, or a value that the read has missed
 - stale: the transaction's timestamp is not above that of a key it writes, or is closed
-- locked: another transaction holds a conflicting lock, or the keyspace is held for a cut
+- locked: another transaction holds a conflicting lock
+- held: the keyspace is held for a cut
 - repeated: another transaction has the same request id
 - ballot: the voter has already promised a higher ballot
 - epoch: the voters have been replaced

@@ -59,10 +59,13 @@ class StepOutbox:
     def can_reach(self, node: NodeId) -> bool:
         return node == self.me or self._link_to(node) is not None
 
+    def round_trip_s(self, nodes: Iterable[NodeId]) -> float:
+        """Return the longest known round-trip time to any of `nodes`."""
+        return max([self._rtt_ms(node) or 0.0 for node in nodes], default=0.0) / 1000
+
     def transit_s(self, nodes: Iterable[NodeId]) -> float:
-        """Return the time to add to a timeout for an exchange with `nodes`, from their longest round trip."""
-        rtt_ms = max([self._rtt_ms(node) or 0.0 for node in nodes], default=0.0)
-        return min(ROUND_TRIPS * rtt_ms / 1000, TRANSIT_MAX_S)
+        """Return the time to add to a timeout for an exchange with `nodes`."""
+        return min(ROUND_TRIPS * self.round_trip_s(nodes), TRANSIT_MAX_S)
 
     def send(self, to: NodeId, step: Step) -> None:
         self._ready.append((to, step))

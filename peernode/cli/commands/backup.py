@@ -101,7 +101,7 @@ def backup(context: Context, target: str, is_partial: bool, identity: bool) -> i
     it cannot reach. If a shard is unavailable or writes do not arrive, no FILE is written unless you pass --partial.
 
     All `coordinated` and `primary` keyspaces are saved as of one moment, so FILE has all of a transaction or none of
-    it. Their writers pause briefly for that, at most for a second at a time. A database of `sql keep` is saved as of
+    it. Their writers pause for that, at most for half their timeout. A database of `sql keep` is saved as of
     a moment of its own. In other keyspaces, a key that is written during the backup has its old or its new value.
 
     Exit code 1 means that data is missing from FILE, or that too few voters of a keyspace took part, as listed. If

@@ -150,7 +150,10 @@ class Cuts(Component):
 
     def _explain(self, cut: ClientCut, keyspace: int, obstacle: Obstacle) -> str:
         if obstacle == "busy" and cut.request.may_hold:
-            return "its voters, or those of another keyspace, did not all hold still for long enough"
+            return (
+                "the writers of this or another keyspace could not pause for long enough; "
+                "use a node near the voters, give transactions longer timeouts, and upgrade members that run 1.0"
+            )
         if obstacle == "busy":
             return "it was never idle, and pausing its writers needs the grant: read --all-keyspaces"
         voter_sets = self._transactions.voter_sets

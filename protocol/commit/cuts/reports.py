@@ -58,7 +58,8 @@ class Reporter:
         if not self._is_current_voter(step.voter_group):
             return
         if step.hold:
-            holds.hold(sender, keyspace, turn.now.mono_s)
+            transit_s = self._outbox.transit_s([sender, *self._voter_config.voters(step.voter_group)])
+            holds.hold(sender, keyspace, turn.now.mono_s, transit_s)
         earlier = self._pending.get((sender, keyspace, step.hold))
         if earlier is None or earlier.request != step:
             mark = self._run, holds.yes_votes[keyspace]

@@ -12,7 +12,7 @@ from ..interfaces import CommittedStore, Timers
 from ..messages import Report, ReportRequest, RoundId, Values, VoteMark
 from ..outbox import StepOutbox
 from ..transaction import VoterGroup, majority
-from .holds import HOLD_MAX_S
+from .holds import HOLD_S
 
 Voters = Mapping[VoterGroup, tuple[NodeId, ...]]
 Marks = dict[VoterGroup, dict[NodeId, VoteMark]]
@@ -82,8 +82,10 @@ class Rounds:
         self._counter += 1
         round_id = self._run, self._counter
         self._running[round_id] = current
-        timeout_s = HOLD_MAX_S + self._outbox.transit_s(chain(*current.voters.values()))
-        self._poll(turn, round_id, turn.now.mono_s + timeout_s)
+        self._poll(turn, round_id, turn.now.mono_s + HOLD_S + self.transit_s(current))
+
+    def transit_s(self, current: Round) -> float:
+        return self._outbox.transit_s(chain(*current.voters.values()))
 
     def on_report(self, turn: Turn, sender: NodeId, step: Report) -> None:
         current, group = self._running.get(step.round_id), step.voter_group

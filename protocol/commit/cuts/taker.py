@@ -23,6 +23,8 @@ from .rounds import Round, Rounds
 
 PATIENCE_S = 6.0
 """After this long, the keyspaces that prevent a cut are left out. The others get as long again."""
+PATIENCE_TRANSITS = 10
+"""On slow links, the patience grows by this many times `StepOutbox.transit_s`, which allows for several attempts."""
 RETRY_MIN_S = 0.05
 
 Obstacle = Literal["no_majority", "busy"]
@@ -93,10 +95,12 @@ class CutTaker:
 
     def _retry(self, turn: Turn, failed: Round, obstacle: Obstacle) -> None:
         now_s = turn.now.mono_s
-        if now_s >= self._began_s + PATIENCE_S:
+        transit_s = self._rounds.transit_s(failed)
+        patience_s = PATIENCE_S + PATIENCE_TRANSITS * transit_s
+        if now_s >= self._began_s + patience_s:
             self.left_out |= {keyspace: obstacle for keyspace, _ in failed.lacking}
-        if now_s >= self._began_s + 2 * PATIENCE_S:
+        if now_s >= self._began_s + 2 * patience_s:
             self.left_out |= dict.fromkeys(self._remaining(), "busy")
         # Writers get more time than they have lost, and the voters accept a hold again.
-        pause_s = RETRY_MIN_S + min(2 * (now_s - self._held_s), PATIENCE_S / 2)
+        pause_s = RETRY_MIN_S + min(2 * (now_s - self._held_s), PATIENCE_S / 2 + transit_s)
         self._rounds.timers.after(turn.now, pause_s if self._remaining() else 0.0, self._attempt)

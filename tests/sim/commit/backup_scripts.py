@@ -27,22 +27,25 @@ KEYSPACE = 1
 
 
 class Script(Model):
-    """Three nodes without faults or clients, of which the first is the only voter. The last one takes a backup.
+    """Three nodes without faults or clients, of which the first `voter_count` vote. The last one takes a backup.
 
     Entries are replicated only by `sync` and `leak`. Steps that match `delays` wait for `deliver`.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, voter_count: int = 1) -> None:
         super().__init__(0)
         self._events.clear()
         self.faults_on, self.full_disk_probability = False, 0.0
         self.faults.on_crash_point = lambda *_: None
         self.peers = [Peer(self, index) for index in range(3)]
         self.voter, self.other, self.reader = self.peers
-        self.voters, self.first_voters = {KEYSPACE: (self.voter.id,)}, {KEYSPACE: (self.voter.voter,)}
+        self.voters = {KEYSPACE: tuple(peer.id for peer in self.peers[:voter_count])}
+        self.first_voters = {KEYSPACE: tuple(peer.voter for peer in self.peers[:voter_count])}
+        self.reports: list[Report] = []
+        """All reports that were sent to another node."""
         self.checks = InvariantChecker(self.first_voters)
         self.delays: Callable[[Step], bool] = lambda _: False
-        self._delayed: list[Callable[[], None]] = []
+        self._delayed: list[tuple[Step, Callable[[], None]]] = []
         self._results: list[bool] = []
         self._send, self.network.send = self.network.send, self._send_or_delay
         self.network.broadcast, self.network.duplication = lambda *_: None, 0.0
@@ -52,12 +55,15 @@ class Script(Model):
             self.boot(peer)
 
     def _send_or_delay(self, sender: Peer, to: Peer, steps: Steps) -> None:
+        self.last_sender = sender
         for step in steps.steps:
+            if isinstance(step, Report):
+                self.reports.append(step)
             if isinstance(step, ReportRequest):
                 self.last_request = step
             send = partial(self._send, sender, to, Steps([step]))
             if self.delays(step):
-                self._delayed.append(send)
+                self._delayed.append((step, send))
             else:
                 send()
 
@@ -72,10 +78,13 @@ class Script(Model):
             call()
         self.now = until_s
 
-    def deliver(self) -> None:
+    def deliver(self, kind: type = object) -> None:
         delayed, self._delayed = self._delayed, []
-        for send in delayed:
-            send()
+        for step, send in delayed:
+            if isinstance(step, kind):
+                send()
+            else:
+                self._delayed.append((step, send))
         self.wait()
 
     def commit(self, peer: Peer, *changes: KeyWrite, reconfigures: tuple[int, int] | None = None) -> None:
@@ -104,7 +113,7 @@ class Script(Model):
         self.reader.turn(lambda turn: take_backup(self.reader, turn, self._results.append, may_hold=False))
         self.wait()
 
-    def finish(self) -> None:
+    def finish(self, backups: int = 1) -> None:
         self.delays = lambda _: False
         self.deliver()
         for _ in range(5):
@@ -114,7 +123,7 @@ class Script(Model):
                     self.sync(source, target)
         self.wait(60.0)
         self.checks.check_final_state(self.peers)
-        assert self._results == [True], "B2: the backup has left out the keyspace"
+        assert self._results == [True] * backups, "B2: the backup has left out the keyspace"
 
 
 def is_report_of(step: Step, *numbers: int) -> bool:
@@ -211,6 +220,57 @@ def outcome_is_lost() -> None:
     script.finish()
 
 
+def reported_entries_are_lost() -> None:
+    """The voter fails to store a commit that its report would cover, and a later entry passes those numbers."""
+    script = Script()
+    script.delays = lambda step: is_report_of(step, 1)
+    script.back_up()
+    script.delays = lambda step: isinstance(step, TxnOutcome)
+    script.write_pair(script.other)
+    script.leak(script.other, script.reader, b"a")
+    script.delays = lambda step: isinstance(step, TxnOutcome) or is_report_of(step, 3)
+    script.deliver(Report)
+    voter, commit = script.voter, script.voter.commit
+    (pair,) = (record.header for record in commit.voter.records.in_doubt())
+    script.full_disk_probability = 1.0
+    voter.turn(lambda turn: commit.voter.learn(turn, pair, True))
+    script.wait(0.01)
+    script.full_disk_probability = 0.0
+    voter.turn(lambda turn: voter.record(turn, (KEYSPACE, b"a"), b"1", pair.timestamp))
+    script.wait(0.01)
+    script.sync(voter, script.reader)
+    script.finish()
+
+
+def reports_reach_a_later_run() -> None:
+    """The node restarts after a backup, and receives the old reports again during its next one."""
+    script = Script()
+    script.back_up()
+    old_reports, reader = list(script.reports), script.reader
+    reader.crash()
+    script.boot(reader)
+    script.write_pair(script.voter)
+    script.leak(script.voter, reader, b"a")
+    script.delays = lambda step: isinstance(step, Report)
+    script.back_up()
+    for report in old_reports:
+        reader.turn(partial(reader.commit.receive, sender=script.voter.id, steps=Steps([report])))
+    script.finish(backups=2)
+
+
+def another_majority_confirms() -> None:
+    """Two of three voters commit after their reports. The one whose report came too late answers the third round."""
+    script = Script(voter_count=3)
+    script.delays = lambda step: is_report_of(step, 2)
+    script.back_up()
+    script.voter.alive_peers.remove(script.reader.index)
+    script.write_pair(script.voter)
+    script.leak(script.voter, script.reader, b"a")
+    script.delays = lambda step: is_report_of(step, 3) and script.last_sender is script.voter
+    script.deliver()
+    script.finish()
+
+
 SCRIPTS = (
     commit_before_the_pin,
     restart_before_the_pin,
@@ -218,4 +278,7 @@ SCRIPTS = (
     voters_are_replaced,
     reported_values_are_lost,
     outcome_is_lost,
+    reported_entries_are_lost,
+    reports_reach_a_later_run,
+    another_majority_confirms,
 )

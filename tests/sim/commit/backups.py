@@ -3,7 +3,7 @@
 - B1: What a backup returns is a snapshot: it has a place in the serial order of all transactions and reads, between
   its request and its response.
 - B2: Once the faults have stopped, a backup includes every keyspace.
-- B3: No voter holds a keyspace for longer than `HOLD_MAX_S` at a time.
+- B3: No voter holds a keyspace for longer than `HOLD_S` at a time.
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ from collections.abc import Callable
 from functools import partial
 from random import Random
 
-from peernode.protocol.commit.cuts.holds import HOLD_MAX_S
+from peernode.protocol.commit.cuts.holds import HOLD_S
 from peernode.protocol.commit.cuts.taker import CutTaker
 from peernode.protocol.commit.request_types import VersionedValue
 from peernode.protocol.core.turn import Turn
@@ -70,7 +70,7 @@ class BackupModel(Model):
         }
         for (index, keyspace), since_s in self._held_since_s.items():
             # Short holds may happen to be seen at successive checks, but not for this long.
-            require(self.now - since_s <= 2 * HOLD_MAX_S, f"B3: n{index + 1} keeps holding {keyspace}")
+            require(self.now - since_s <= 2 * HOLD_S, f"B3: n{index + 1} keeps holding {keyspace}")
 
 
 def take_backup(

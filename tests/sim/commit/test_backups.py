@@ -12,8 +12,9 @@ from peernode.protocol.commit.cuts.holds import VoteHolds
 from peernode.protocol.commit.cuts.reports import Reporter
 from peernode.protocol.commit.cuts.rounds import Rounds
 from peernode.protocol.commit.cuts.taker import CutTaker
+from peernode.protocol.commit.outbox import StepOutbox
 
-from ..mutation import Seeded, caught_by, mutants_of, noop, wrap
+from ..mutation import Seeded, after_init, caught_by, during, mutants_of, noop, wrap
 from . import backup_scripts as scripts
 from .backups import run_with_backups
 
@@ -124,6 +125,30 @@ def round_survives_failed_commit(patch):
 def request_survives_failed_commit(patch):
     """A voter reports although a full disk has put a transaction in doubt again."""
     patch.setattr(Reporter, "on_commit_failed", noop)
+
+
+@caught_by(scripts.reported_entries_are_lost, "B1")
+def reports_before_the_disk(patch):
+    """A voter reports entries that it can still lose."""
+    during(patch, Reporter, "_send", StepOutbox, "send_when_durable", StepOutbox.send)
+
+
+@caught_by(scripts.reports_reach_a_later_run, "B1")
+def round_id_omits_the_run(patch):
+    """A restarted node numbers its rounds as before, and so accepts reports from before the restart."""
+    after_init(patch, Rounds, lambda self: setattr(self, "_run", 0))
+
+
+@caught_by(scripts.another_majority_confirms, "B1")
+def any_voter_confirms(patch):
+    """A voter confirms a cut although it was not in the majority that had reported."""
+
+    def on_report(original, self, turn, sender, step):
+        if (current := self._running.get(step.round_id)) and current.confirms is not None:
+            current.confirms[step.voter_group].setdefault(sender, step.mark)
+        original(self, turn, sender, step)
+
+    wrap(patch, Rounds, "on_report", on_report)
 
 
 @caught_by(random_faults(3), "B3")

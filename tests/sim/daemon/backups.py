@@ -2,12 +2,15 @@
 
 - B4: The accounts of a backup add up to the total, and each is listed once.
 - B5: Without faults, every backup is whole, and no transfer fails.
+- B6: On slow links, no transaction fails that would have had time without the backups.
+- B7: No voter is asked to hold while a majority is missing.
 """
 
 from __future__ import annotations
 
 import tempfile
 from collections import Counter
+from math import inf
 from pathlib import Path
 from random import Random
 
@@ -97,6 +100,14 @@ class Bank:
                 "transfer" if isinstance(outcome, TxnCommitted | TxnConflicted) else "failed transfer"
             ] += 1
 
+    async def keep_writing(self, host: Host, timeout_ms: int) -> None:
+        """Commit to keys that no other client uses, so that only a backup can cause a delay."""
+        writes = tuple(Assign(keyspace, host.name.encode(), b"0") for keyspace in KEYSPACES)
+        while True:
+            outcome = await host.ask(lambda ref: Transact(ref, (), writes, timeout_ms=timeout_ms))
+            assert isinstance(outcome, TxnCommitted), f"B6: {outcome} with a timeout of {timeout_ms} ms"
+            await trio.sleep(self._random.uniform(0, 0.1))
+
     async def back_up(self, host: Host) -> None:
         owner, items = object(), []
         opened = await self.ask(host, lambda ref: OpenCut(ref, owner))
@@ -150,6 +161,38 @@ def calm_run(seed: int, backups: int = 15) -> None:
 
     results = with_bank(seed, script)
     assert results.keys() == {"backup", "transfer"}, f"B5: {results}"
+
+
+def slow_run(
+    seed: int, timeout_ms: int, writing_s: float = inf, *, delay_s: float = 0.4, is_sudden: bool = False
+) -> None:
+    """Take three backups at once, with `delay_s` each way between all nodes, which write for `writing_s`.
+
+    If `is_sudden`, the links become slow so late that the nodes have not measured that yet.
+    """
+
+    async def write(bank: Bank, host: Host) -> None:
+        with trio.move_on_after(writing_s):
+            await bank.keep_writing(host, timeout_ms)
+
+    async def script(bank: Bank) -> None:
+        if not is_sudden:
+            bank.simulation.network.latency_s = delay_s, 1.02 * delay_s
+        await bank.start(3)
+        await trio.sleep(2)
+        bank.simulation.network.latency_s = delay_s, 1.02 * delay_s
+        async with trio.open_nursery() as writers:
+            for host in bank.hosts:
+                writers.start_soon(write, bank, host)
+            await trio.sleep(1)
+            async with trio.open_nursery() as backups:
+                for host in bank.hosts:
+                    backups.start_soon(bank.back_up, host)
+            await trio.sleep(timeout_ms / 1000)
+            writers.cancel_scope.cancel()
+
+    results = with_bank(seed, script)
+    assert results == {"backup": 3}, f"B5: {results}"
 
 
 def faulty_run(seed: int) -> Counter[str]:
