@@ -8,11 +8,13 @@ under other sequence numbers. The same holds for the values of a quorum read. Tw
    would take or pass their numbers. recovery/write_gate.py applies this after a crash, and this module after a
    failed commit.
 2. A reader stops waiting for lost entries only after it has caught up with a majority of every keyspace's voters
-   (cuts/rounds.py). It then has every commit that was acknowledged before its request.
+   (cuts/rounds.py). It then has every commit that was acknowledged before its request. It also catches up with
+   the writer, or with all remaining members if the writer was removed from the cluster.
 """
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from functools import partial
 from math import inf
 from typing import TYPE_CHECKING
@@ -85,13 +87,17 @@ class UnstoredValues(Component):
             return
         waiters: dict[tuple[RunId, ...], list[TokenWaiter]] = {}
         for waiter, runs in self._reader.waiters_for_issuers():
-            if len(runs) <= 1 and not any(map(self._cluster.has_later_run, runs)):
+            remaining = self._without_removed(runs)
+            if len(remaining) <= 1 and not any(map(self._cluster.has_later_run, remaining)):
                 waiters.setdefault(tuple(runs), []).append(waiter)
         if waiters:  # a random choice keeps an unreachable writer from delaying the requests for another
             self._begin_round(turn, *self._rng.choice(list(waiters.items())))
 
     def _has_voters(self) -> bool:
         return self._reader.may_outlive_entries
+
+    def _without_removed(self, runs: Iterable[RunId]) -> list[RunId]:
+        return [run for run in runs if not self._cluster.is_removed(run[0])]
 
     def _begin_round(self, turn: Turn, runs: tuple[RunId, ...], waiters: list[TokenWaiter]) -> None:
         """Catch up with all voters, and with the writer that is still in `runs`: what it lacks now, it has lost."""
@@ -100,12 +106,18 @@ class UnstoredValues(Component):
             (each.id, voter_sets.epoch(each.id)) for each in self._replica.keyspaces.all() if each.voters
         ]
         voters = {group: voter_sets.voters(group) for group in groups}
-        if runs:
-            voters[NO_GROUP] = (runs[0][0],)
+        remaining = self._without_removed(runs)
+        members = {node for node, _ in remaining}
+        if len(remaining) < len(runs):  # any member may have the last writes of a removed one
+            members.update(self._cluster.lasting_data_peers())
+        if members:
+            voters[NO_GROUP] = tuple(sorted(members))
         self._checked_s = inf
-        self._transactions.commit.rounds.begin(turn, Round(voters, partial(self._on_round, runs, waiters)))
+        self._transactions.commit.rounds.begin(
+            turn, Round(voters, partial(self._on_round, remaining, waiters))
+        )
 
-    def _on_round(self, runs: tuple[RunId, ...], waiters: list[TokenWaiter], turn: Turn, done: Round) -> None:
+    def _on_round(self, runs: list[RunId], waiters: list[TokenWaiter], turn: Turn, done: Round) -> None:
         self._checked_s = turn.now.mono_s
         if not done.lacking and all(done.marks[NO_GROUP][node][0] == run for node, run in runs):
             self._reader.release(turn, waiters)

@@ -13,6 +13,7 @@ from ..messages import Report, ReportRequest, RoundId, Values, VoteMark
 from ..outbox import StepOutbox
 from ..transaction import VoterGroup, majority
 from .holds import HOLD_S
+from .reports import NO_GROUP
 
 Voters = Mapping[VoterGroup, tuple[NodeId, ...]]
 Marks = dict[VoterGroup, dict[NodeId, VoteMark]]
@@ -22,7 +23,8 @@ class Round:
     """One request to each of `voters`. `on_done` is called once, when the round has succeeded or failed.
 
     A report counts once this node has the data that it describes. If the round `confirms` the marks of an earlier
-    one, a report counts if it repeats its sender's mark instead, and any other mark ends the round.
+    one, a report counts if it repeats its sender's mark instead, and any other mark ends the round. Of the
+    members under `NO_GROUP`, all must report.
     """
 
     def __init__(
@@ -44,7 +46,8 @@ class Round:
     def count(self, sender: NodeId, report: Report) -> None:
         group = report.voter_group
         self.marks[group][sender] = report.mark
-        if len(self.marks[group]) >= majority(len(self.voters[group])):
+        asked = len(self.voters[group])
+        if len(self.marks[group]) >= (asked if group == NO_GROUP else majority(asked)):
             self.lacking.discard(group)
 
     def awaits(self, group: VoterGroup, node: NodeId) -> bool:

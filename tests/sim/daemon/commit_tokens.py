@@ -23,6 +23,7 @@ from peernode.protocol.commit.messages import ReadRequest
 from peernode.protocol.commit.outcome_delivery import OutcomeDelivery
 from peernode.protocol.config import Config
 from peernode.protocol.errors import RequestError
+from peernode.protocol.lifecycle.removal import ForgetMember, MemberForgotten
 from peernode.store.committer import CommitFailed, CommitGroup
 
 from ...root_api import root_api
@@ -203,6 +204,23 @@ async def crash_of_the_coordinator(bank: Bank) -> None:
     await bank.check(token)
 
 
+async def forget(bank: Bank, gone: Host) -> list[Host]:
+    """Kill a member, forget it once it is dead, and return the others."""
+    await gone.kill()
+    others = [host for host in bank.hosts if host is not gone]
+    await bank.simulation.until(lambda: all(it.state_of(gone) == "dead" for it in others), "the death")
+    assert isinstance(await others[0].ask(lambda ref: ForgetMember(ref, gone.name)), MemberForgotten)
+    return others
+
+
+@scenario
+async def coordinator_is_forgotten(bank: Bank) -> None:
+    """The coordinator crashes right after the response, and never returns."""
+    coordinator, *_ = await bank.start(3)
+    token = await bank.put(coordinator, b"new")
+    await bank.check(token, await forget(bank, coordinator))
+
+
 @scenario
 async def crash_of_the_only_node(bank: Bank) -> None:
     """A single node crashes, and writes other keys before it has recovered the commit."""
@@ -291,6 +309,7 @@ SCENARIOS = (
     full_disk,
     full_disk_of_a_voter,
     crash_of_the_coordinator,
+    coordinator_is_forgotten,
     crash_of_the_only_node,
     power_cut_with_a_primary,
     too_many_reads_wait,

@@ -9,6 +9,7 @@ from peernode.protocol.commit import coordinator
 from peernode.protocol.commit.cuts.reports import Reporter
 from peernode.protocol.commit.request_types import TxnCommitted
 from peernode.protocol.kv.reads import KeyReader
+from peernode.protocol.membership.cluster_view import ClusterView
 from peernode.protocol.recovery.write_gate import WriteGate
 
 from ..mutation import caught_by, during, mutants_of, noop
@@ -76,6 +77,12 @@ def voters_report_while_in_doubt(patch):
 def waits_for_ever(patch):
     """A reader never stops waiting for a lost entry."""
     patch.setattr(KeyReader, "release", noop)
+
+
+@caught_by(scenarios.coordinator_is_forgotten, "T2")
+def waits_for_a_forgotten_member(patch):
+    """A reader waits for a report from a writer that is no longer a member."""
+    patch.setattr(ClusterView, "is_removed", lambda *_: False)
 
 
 @caught_by(scenarios.duplicate_without_values, "T1")
