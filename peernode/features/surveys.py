@@ -68,11 +68,11 @@ async def surveyed_stop_verdict(api: Api, own: OwnReports) -> StopVerdict:
 
 
 def unreachable_names(api: Api, survey: Survey) -> list[str]:
-    """Name the members that did not answer, except those that left cleanly and have been replaced."""
+    """Name the members that did not answer, except those that have departed, or were revoked or replaced."""
     return [
         api.node.label_of(node)
         for node in api.node.claims.unreached_members(survey)
-        if not (api.node.members[node].state is MemberState.LEFT and api.node.is_replaced(node))
+        if api.node.may_serve(api.node.members[node])
     ]
 
 

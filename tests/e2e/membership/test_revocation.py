@@ -65,6 +65,12 @@ def test_revoked_members_writes_are_kept(cluster: Cluster) -> None:
             assert wait_until(lambda it=client: it.get("by-x")).value == b"stays"
 
 
+def test_revoked_member_is_not_called_unreachable(cluster: Cluster) -> None:
+    """A backup names the member that is down, but not the one that can never return."""
+    with cluster.b.connect() as client:
+        assert client.call("sync.wait", keyspaces=[], timeout_ms=0)["unreachable"] == ["a"]
+
+
 def test_all_nodes_reject_the_revoked_key(cluster: Cluster) -> None:
     """Every node rejects the revoked member, including one that was down during the revocation."""
     wait_until(lambda: cluster.c.state_of("x") == "left")
