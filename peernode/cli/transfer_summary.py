@@ -118,8 +118,8 @@ class TransferSummary:
             f"{self._verb.replace('_', ' ')} {self.count} key{'s' * (self.count != 1)}, "
             f"{size_text(self.bytes)}, in {took_s:.1f} s"
         )
-        message += f"; skipped {self._skips}" if self._skips else ""
-        message += f", {self._failures} of them failures" if self._failures else ""
+        message += f"; skipped {self._skips - self._failures}" if self._skips > self._failures else ""
+        message += f"; {self._failures} failed" if self._failures else ""
         output.notice(message)
 
     def exit_code(self, strict: bool) -> int:

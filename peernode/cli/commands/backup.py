@@ -28,11 +28,11 @@ from ..blob_transfer import KeyspaceSaver
 from ..catch_up import awaited_parts, catch_up, describe, report_gaps, require_all
 from ..cut import Cut
 from ..formats.backup_file import (
-    INCOMPLETE_BACKUP,
     BackupWriter,
     open_backup,
     open_target,
     read_backup,
+    shortcomings,
     verify,
 )
 from ..formats.directory import Skipped
@@ -422,15 +422,6 @@ def restore(
         report.notes.append(f"keys that have expired since the backup: {stats.expired}")
     report.show(context.output, sys.stdout)
     return report.exit_code(strict=False)
-
-
-def shortcomings(trailer: dict[str, Any]) -> list[str]:
-    """Return a note for each failure that a backup has recorded in its last line."""
-    notes = [INCOMPLETE_BACKUP] if trailer.get("partial") else []
-    if isinstance(torn := trailer.get("torn"), list):
-        names = printable(", ".join(map(str, torn)).encode(errors="replace"))
-        notes.append(f"the backup may have only a part of a transaction in: {names}")
-    return notes
 
 
 @contextmanager

@@ -4,13 +4,13 @@ from __future__ import annotations
 
 import sys
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from contextlib import ExitStack, closing, contextmanager, nullcontext
+from contextlib import ExitStack, closing, contextmanager, nullcontext, suppress
 from functools import partial
 from itertools import groupby
 from os import fsencode
 from pathlib import Path
 from shlex import quote
-from typing import Any
+from typing import Any, BinaryIO
 from unicodedata import normalize
 
 import click
@@ -27,9 +27,11 @@ from ..blob_transfer import BlobLoader, KeyInterceptor, KeyspaceSaver
 from ..catch_up import catch_up, report_gaps, require_all
 from ..collection_paging import write_missing_parts, write_parts
 from ..cut import Cut
+from ..formats.backup_file import encode_line
 from ..formats.detect import FORMAT_DESCRIPTIONS, FORMATS, ImportSource, open_source
-from ..formats.directory import DirectoryWriter, Skipped, reason_of
+from ..formats.directory import FAILED_EXPORT_FILE, DirectoryWriter, Skipped, reason_of
 from ..formats.jsonl import (
+    FAILED_EXPORT,
     BlobChunk,
     BlobKey,
     BlobValue,
@@ -289,7 +291,8 @@ def export_keys(
     written during the export has its old or its new value.
 
     Exit code 0 means that everything was exported, except for skipped keys. Exit code 1 means that something could
-    not be read or written, or that a keyspace could not be read as of one moment.
+    not be read or written, or that a keyspace could not be read as of one moment. The output is then marked as
+    failed, and importing or restoring it exits with 1.
 
     \b
     peernode kv export ./config --prefix config/
@@ -349,23 +352,53 @@ def export_keys(
             )
             for name in names
         )
-        with report.printing_skipped(output), progress(output, "exporting", length) as step:
-            if target == "-" or is_jsonl_path(target):
-                with nullcontext(sys.stdout.buffer) if target == "-" else atomic_write(Path(target)) as file:
-                    for name, items in scans:
-                        saver = KeyspaceSaver(
-                            context, node, name, file.write, report, names_keyspace=is_whole
-                        )
-                        write_lines(saver, items, step, is_exact=name in cut.keyspaces)
-                    file.flush()
-                    recheck_shards(node, sharded)
-            else:
+        with (
+            report.printing_skipped(output),
+            progress(output, "exporting", length) as step,
+            export_target(target, report, force=force) as file,
+        ):
+            if file is None:
                 write_files(Path(target), next(scans)[1], fsencode(prefix), report, step, force=force)
-                recheck_shards(node, sharded)
+            else:
+                for name, items in scans:
+                    saver = KeyspaceSaver(context, node, name, file.write, report, names_keyspace=is_whole)
+                    write_lines(saver, items, step, is_exact=name in cut.keyspaces)
+                file.flush()
+            recheck_shards(node, sharded)
             for key in corrupt_keys:
                 report.skip(Skipped(key, damaged_key_text(may_be_remote=bool(sharded)), is_failure=True))
     report.show(output, sys.stderr if target == "-" else sys.stdout)
     return report.exit_code(strict)
+
+
+@contextmanager
+def export_target(target: str, report: TransferSummary, *, force: bool) -> Iterator[BinaryIO | None]:
+    """Yield the file to export to, or None for a directory. Mark it if the export fails, so that an import tells."""
+    if target == "-" or is_jsonl_path(target):
+        with (
+            nullcontext(sys.stdout.buffer) if target == "-" else atomic_write(Path(target)) as file,
+            marking_failure(report, lambda: file.write(encode_line(FAILED_EXPORT))),
+        ):
+            yield file
+    else:
+        check_directory(Path(target), force=force)
+        marker = Path(target, FAILED_EXPORT_FILE)
+        marker.unlink(missing_ok=True)
+        with marking_failure(report, partial(marker.touch, 0o600, exist_ok=False)):
+            yield None
+
+
+@contextmanager
+def marking_failure(report: TransferSummary, mark: Callable[[], object]) -> Iterator[None]:
+    """Call `mark` if the block raises, or if `report` has a failure at its end."""
+    try:
+        yield
+    except BaseException:
+        with suppress(OSError):
+            mark()
+        raise
+    if report.exit_code(strict=False):
+        mark()
 
 
 def may_read_all(node: Client) -> bool:
@@ -518,7 +551,6 @@ def write_files(
     *,
     force: bool,
 ) -> None:
-    check_directory(root, force=force)
     with DirectoryWriter(root, replace=force) as writer:
         for item in items:
             if isinstance(item, CollectionPart):

@@ -36,7 +36,7 @@ from ...client import PeernodeError
 from ...client.answers import Keyspace
 from ...client.bulk import limit_error
 from ...responses import StoreInfo
-from ..output import to_safe_json
+from ..output import printable, to_safe_json
 from .directory import Skipped
 from .jsonl import (
     LINE_BYTES_MAX,
@@ -284,6 +284,15 @@ def verify(name: str, file: BinaryIO, rewind: Callable[[], object], time_ms: Cal
         for _ in read_backup(name, file, time_ms, skip=None if header else lambda _: None):
             pass
     rewind()
+
+
+def shortcomings(trailer: dict[str, Any]) -> list[str]:
+    """Return a note for each failure that a backup has recorded in its last line."""
+    notes = [INCOMPLETE_BACKUP] if trailer.get("partial") else []
+    if isinstance(torn := trailer.get("torn"), list):
+        names = printable(", ".join(map(str, torn)).encode(errors="replace"))
+        notes.append(f"the backup may have only a part of a transaction in: {names}")
+    return notes
 
 
 def rejection_reason(record: ParsedLine) -> str:

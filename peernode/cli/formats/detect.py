@@ -17,11 +17,13 @@ from typing import BinaryIO, NamedTuple
 
 from ...client import NewItem, PeernodeError
 from ...text.pasted_input import NotUtf8Error
+from .backup_file import shortcomings
 from .csv_table import ROWS_ABOVE_MAX, TableRow, parse_header, read_table
-from .directory import Skipped, read_directory, walk_paths
+from .directory import EXPORT_HAS_FAILED, FAILED_EXPORT_FILE, Skipped, read_directory, walk_paths
 from .dotenv import ENV_BYTES_MAX, read_env
 from .json_documents import JQ_CONVERSIONS, KEY_FIELDS, detect_kind, extract_items
 from .jsonl import (
+    FAILED_EXPORT,
     BlobVerifier,
     FileItem,
     ParsedLine,
@@ -192,7 +194,9 @@ def looks_like_jsonl(lines: list[str], suffix: str) -> bool:
         return False
     has_next = len(lines) > 1 and lines[1].lstrip().startswith("{")
     is_item = not first.keys().isdisjoint((*KEY_FIELDS, "value", "value_b64"))
-    return has_next or (suffix != ".json" and (is_item or is_backup_metadata(first)))
+    return (
+        has_next or first == FAILED_EXPORT or (suffix != ".json" and (is_item or is_backup_metadata(first)))
+    )
 
 
 def too_large_hint(head: str) -> str:
@@ -209,9 +213,12 @@ def too_large_hint(head: str) -> str:
 
 def from_directory(path: Path, exclude: Sequence[bytes]) -> Iterator[ImportRecord]:
     for file in read_directory(path, exclude):
-        yield ImportRecord(
-            file.path, 1, file if isinstance(file, Skipped) else NewItem(file.path, file.content)
-        )
+        if file.path == FAILED_EXPORT_FILE.encode():
+            yield ImportRecord(file.path, 1, Skipped(file.path, EXPORT_HAS_FAILED, is_failure=True))
+        else:
+            yield ImportRecord(
+                file.path, 1, file if isinstance(file, Skipped) else NewItem(file.path, file.content)
+            )
 
 
 def from_items(items: Iterator[NewItem | Skipped]) -> Iterator[ImportRecord]:
@@ -237,6 +244,7 @@ def from_lines(
             yield ImportRecord(location, line.size, content, line.keyspace)
         elif is_backup_metadata(line.metadata):
             notes += [] if BACKUP_NOTE in notes else [BACKUP_NOTE]
+            notes += shortcomings(line.metadata)
             definitions += [line] * is_definition(line.metadata)
         else:
             reason = "the line has no key, and is not a valid line of a backup"

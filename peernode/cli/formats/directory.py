@@ -31,6 +31,9 @@ NON_FILE_REASONS = {
     stat.S_IFBLK: "a device, not a file",
 }
 PATH_CLASH = "the key's path would be both a file and a directory; use a .jsonl file for such keys"
+FAILED_EXPORT_FILE = ".peernode-export-failed"
+"""An empty file that marks the directory of a failed export."""
+EXPORT_HAS_FAILED = "this is the output of a failed export, which may lack keys or a part of a transaction"
 
 
 class Skipped(NamedTuple):

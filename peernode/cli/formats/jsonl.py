@@ -18,6 +18,8 @@ the value. Chunks without that last line are ignored. `"sibling": true` marks a 
 Bytes that are not valid UTF-8 are in base64. A value that is not a string is stored as its JSON text. Fields that
 other commands print (version, modified, origin) are allowed and ignored. Any other field is an error, so that
 misspellings are noticed. Backups also have lines without a key: see backup_file.py.
+
+An export that has failed ends with the line {"export": "failed"}. A successful one has only keys.
 """
 
 from __future__ import annotations
@@ -49,6 +51,7 @@ from ...client.limits import CHUNK_BYTES_MAX, TIME_MS_MAX, VALUE_BYTES_MAX
 from ...system.atomic_files import replace_file, sync_directory
 from ...text.json_bytes import as_json
 from ..output import to_safe_json
+from .directory import EXPORT_HAS_FAILED
 from .text_decoding import NOT_UTF8, parse_document, to_json_text, unique_fields
 
 LINE_BYTES_MAX = 4 << 20
@@ -76,6 +79,8 @@ MEMBER_FIELDS = {"name", "name_b64", "value", "value_b64", "expires_ms"}
 COLLECTION_TYPES = ("hash", "set", "zset")
 SHARDED = "sharded"
 """The policy of a sharded keyspace in a backup."""
+FAILED_EXPORT = {"export": "failed"}
+"""The last line of an export that has failed."""
 METADATA_FIELDS = {"backup", "policy"}
 """The fields that mark a line without a key as a backup's header, trailer or keyspace definition."""
 LINE_DECODER = json.JSONDecoder(object_pairs_hook=unique_fields)
@@ -216,6 +221,8 @@ def parse_line(number: int, text: bytes, time_ms: Callable[[], float]) -> Parsed
             and METADATA_FIELDS & fields.keys()
         ):
             return ParsedLine(number, len(text), None, metadata=fields)
+        if fields == FAILED_EXPORT:
+            return ParsedLine(number, len(text), None, EXPORT_HAS_FAILED)
         item = parse_item(with_string_value(fields, text), time_ms)
         reason = "" if item else EXPIRED
         is_continuation = fields.get("part", 1) > 1 or "chunk_b64" in fields or fields.get("sibling", False)

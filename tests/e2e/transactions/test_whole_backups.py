@@ -132,10 +132,10 @@ def test_backup_without_a_majority_saves_the_replica_and_fails(daemons: Daemons,
     summary = save(daemons, voters[0], "backup", file, code=1)
     assert [skipped["path"] for skipped in summary["skipped"]] == ["keyspace bank", "keyspace savings"]
     assert "majority" in summary["skipped"][0]["reason"] and sum_in(file) == TOTAL
-    assert (
-        save(daemons, voters[0], "kv", "export", tmp_path / "bank.jsonl", "-k", "bank", code=1)["failed"] == 1
-    )
-    notes = save(daemons, daemons("target", "other").start(), "restore", file)["notes"]
+    exported, target = tmp_path / "bank.jsonl", daemons("target", "other").start()
+    assert save(daemons, voters[0], "kv", "export", exported, "-k", "bank", code=1)["failed"] == 1
+    assert "failed export" in save(daemons, target, "restore", exported, code=1)["skipped"][0]["reason"]
+    notes = save(daemons, target, "restore", file)["notes"]
     assert any("part of a transaction in: bank, savings" in note for note in notes)
 
 

@@ -9,6 +9,8 @@ from pathlib import Path
 
 import pytest
 
+from peernode.cli.commands import import_export
+from peernode.cli.formats.directory import Skipped
 from peernode.client import PeernodeError
 
 from ...e2e.harness.daemons import Daemons
@@ -304,3 +306,42 @@ def test_memory_durability_write_is_visible_immediately(pair: Daemons, on: Clien
     on[0].put("k", "w", durability="memory")
 
     assert on[0].get("k").value == b"w"
+
+
+@pytest.mark.parametrize("name", ["keys.jsonl", "directory"])
+def test_failed_export_does_not_pass_as_whole(
+    pair: Daemons, on: Clients, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, name: str
+) -> None:
+    """Its keys can be loaded, but with exit code 1, until a successful export replaces it."""
+    on[0].put("key", "value")
+    target, damaged = tmp_path / name, Skipped(b"other", "damaged", is_failure=True)
+    with monkeypatch.context() as patch:
+        patch.setattr(import_export, "report_gaps", lambda _, report: report.skip(damaged))
+        exported = run_command(pair, "kv", "export", str(target))
+    assert exported.returncode == 1 and exported.stderr.endswith(" s; 1 failed\n")
+
+    for command in [("kv", "import"), *[("restore", "--overwrite")] * target.is_file()]:
+        loaded = run_command(pair, *command, str(target))
+        assert loaded.returncode == 1 and "failed export" in loaded.stderr and "1 key," in loaded.stderr
+    run_json(pair, "kv", "export", target, "--force")
+    assert run_json(pair, "kv", "import", target)["imported"] == 1
+
+
+def test_interrupted_export_to_a_pipe_is_marked(
+    pair: Daemons, on: Clients, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The mark is not mistaken for a JSON document, even if it is the only line."""
+
+    def fail(*_: object) -> None:
+        raise PeernodeError("the daemon has stopped")
+
+    monkeypatch.setattr(import_export, "recheck_shards", fail)
+    (file := tmp_path / "keys.json").write_text(run_command(pair, "kv", "export", "-").stdout)
+    loaded = run_command(pair, "kv", "import", str(file))
+    assert loaded.returncode == 1 and "failed export" in loaded.stderr and contents_of(on[0]) == {}
+
+
+def test_import_repeats_what_a_backup_says_it_lacks(pair: Daemons, tmp_path: Path) -> None:
+    """`restore` is not the only command that reads a backup."""
+    (file := tmp_path / "all.jsonl").write_text('{"backup": "end", "keys": 0, "torn": ["bank"]}\n')
+    assert "part of a transaction in: bank" in run_json(pair, "kv", "import", file)["notes"][-1]
