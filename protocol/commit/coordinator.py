@@ -32,6 +32,7 @@ from ..types import FullKey, NodeId
 from .batching import is_batchable, merge_tasks, overwrite_bases, split_into_batches, timestamp_offsets
 from .coordinator_txn_state import ActiveTask, Attempt, VoteCount, build_ops
 from .failures import EARLIER_ATTEMPT_IN_DOUBT, KEYS_LOCKED, clock_skew_error, no_majority_error
+from .hold_budget import HoldBudget
 from .interfaces import CommittedStore, Timers, UnreadableEntry, VoterConfig
 from .key_queue import KeyQueue
 from .messages import Abstain, Accept, Accepted, LockWait, Prepare, Vote
@@ -98,8 +99,7 @@ class Coordinator:
         self._recover = recover
         self._flush_outcomes, self._on_decided = flush_outcomes, on_decided
         self._counter = 0
-        self._last_attempt_s = 0.0
-        """How long the latest attempt took. It shows a slow disk or link before the round-trip time does."""
+        self._hold_budget = HoldBudget(outbox)
         self._slow_voters = SlowVoters()
         self._active: dict[ActiveTask, None] = {}
         self._attempts: dict[TxnId, Attempt] = {}
@@ -312,19 +312,13 @@ class Coordinator:
         for active in batch:
             active.tries += 1
         ops = build_ops(task, voter_groups, timestamps | overwrite_bases(offsets, timestamp))
-        refused_s = turn.now.mono_s + self._refusal_s(attempt)
-        prepare = Prepare(header, ops, all(refused_s <= active.waits_until_s for active in batch))
+        prepare = Prepare(header, ops, self._hold_budget.can_wait(turn.now.mono_s, attempt))
         for node in sorted(participants):
             self._outbox.send(node, prepare)
         timeout_s = self._config.vote_s + self._outbox.transit_s(participants)
         self._timers.after(
             turn.now, timeout_s, lambda turn: self._recover_if_stuck(turn, attempt), coarse=True
         )
-
-    def _refusal_s(self, attempt: Attempt) -> float:
-        """Return how long it would take for a hold to abort an attempt."""
-        round_trip_s = self._outbox.round_trip_s(attempt.participants)
-        return max(self._last_attempt_s, *(votes.refusal_s(round_trip_s) for votes in attempt.vote_counts))
 
     def on_vote(self, turn: Turn, sender: NodeId, step: Vote) -> None:
         self._slow_voters.on_vote(sender, step.txid, turn.now.mono_s)
@@ -454,7 +448,7 @@ class Coordinator:
 
     def _end_attempt(self, turn: Turn, attempt: Attempt, committed: bool) -> None:
         del self._attempts[attempt.header.txid]
-        self._last_attempt_s = turn.now.mono_s - attempt.started_s
+        self._hold_budget.last_attempt_s = turn.now.mono_s - attempt.started_s
         header = attempt.header
         if committed:
             for change in attempt.task.changes:
@@ -492,18 +486,11 @@ class Coordinator:
         if reasons and reasons <= {"conflict", "stale"}:
             self._try_start(turn, active)
         elif "held" in reasons:
-            self._retry_after_hold(turn, attempt, active)
+            active.count_as_held()
+            delay_s = self._hold_budget.retry_delay_s(turn.now.mono_s, attempt, active)
+            self._timers.after(turn.now, delay_s, lambda turn: self._try_start(turn, active))
         else:
             self._retry_with_backoff(turn, active)
-
-    def _retry_after_hold(self, turn: Turn, attempt: Attempt, active: ActiveTask) -> None:
-        """Try again after a backoff. An attempt that would end the hold is made as late as the task can afford."""
-        active.tries -= 1
-        active.held_tries += 1
-        delay_s = min(BACKOFF_MAX_S / 5, BACKOFF_MIN_S * active.held_tries)
-        if turn.now.mono_s + delay_s + self._refusal_s(attempt) > active.waits_until_s:
-            delay_s = max(0.0, active.waits_until_s - turn.now.mono_s)
-        self._timers.after(turn.now, delay_s, lambda turn: self._try_start(turn, active))
 
     def _retry_with_backoff(self, turn: Turn, active: ActiveTask) -> None:
         ceiling_s = min(BACKOFF_MAX_S, BACKOFF_MIN_S * 2 ** min(active.tries, 16))

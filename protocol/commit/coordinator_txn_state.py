@@ -9,9 +9,6 @@ from .request_ids import identity_of
 from .request_types import Continuation, TxnTask
 from .transaction import Op, TxnHeader, VoterGroup, majority
 
-VOTE_STORE_S = 0.05
-"""The time that is allowed for a voter to store its vote."""
-
 
 class VoteCount:
     """The votes and Paxos acceptances that one voter group has returned for a transaction."""
@@ -30,11 +27,6 @@ class VoteCount:
     def awaited(self) -> set[NodeId]:
         """The voters that have not voted, and are not known to be unavailable."""
         return set(self.voters) - self.yes - self.no.keys() - self.unavailable
-
-    def refusal_s(self, round_trip_s: float) -> float:
-        """Return how long an abort by NO votes takes. It needs ballot 1 if the votes can end in a tie."""
-        may_tie = bool(self.unavailable) or len(self.voters) % 2 == 0
-        return (2 if may_tie else 1) * (round_trip_s + VOTE_STORE_S)
 
     def try_decide(self) -> None:
         """Set `chosen` if the votes alone decide: True for unanimous YES, False for a majority of NO."""
@@ -58,8 +50,6 @@ class ActiveTask:
         self.full_keys = task.full_keys
         self.identity = identity_of(task.request_id) if task.request_id is not None else None
         self.deadline_s = deadline_s
-        self.waits_until_s = deadline_s - task.timeout_s / 2
-        """Until when holds may delay this task (cuts/holds.py). The other half of its timeout is its own."""
         self.is_answered = False
         self.has_waited = False
         """Whether this task had to queue behind other local tasks that use the same keys."""
@@ -74,6 +64,11 @@ class ActiveTask:
         """The attempts that a hold has refused. They are no sign of contention, so `tries` omits them."""
         self.max_seen_timestamp = 0
         """The newest timestamp that voters have reported for the task's keys. The next attempt must exceed it."""
+
+    def count_as_held(self) -> None:
+        """Record that a hold has refused the latest attempt."""
+        self.tries -= 1
+        self.held_tries += 1
 
 
 class Attempt:

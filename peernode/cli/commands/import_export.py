@@ -4,13 +4,13 @@ from __future__ import annotations
 
 import sys
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from contextlib import ExitStack, closing, contextmanager, nullcontext, suppress
+from contextlib import ExitStack, closing, contextmanager, nullcontext
 from functools import partial
 from itertools import groupby
 from os import fsencode
 from pathlib import Path
 from shlex import quote
-from typing import Any, BinaryIO
+from typing import Any
 from unicodedata import normalize
 
 import click
@@ -27,18 +27,16 @@ from ..blob_transfer import BlobLoader, KeyInterceptor, KeyspaceSaver
 from ..catch_up import catch_up, report_gaps, require_all
 from ..collection_paging import write_missing_parts, write_parts
 from ..cut import Cut
-from ..formats.backup_file import encode_line
+from ..export_target import export_target, is_jsonl_path
 from ..formats.detect import FORMAT_DESCRIPTIONS, FORMATS, ImportSource, open_source
-from ..formats.directory import FAILED_EXPORT_FILE, DirectoryWriter, Skipped, reason_of
+from ..formats.directory import DirectoryWriter, Skipped, reason_of
 from ..formats.jsonl import (
-    FAILED_EXPORT,
     BlobChunk,
     BlobKey,
     BlobValue,
     CollectionPart,
     FileItem,
     as_new_item,
-    atomic_write,
     wall_ms,
 )
 from ..formats.restore_keyspaces import create_missing
@@ -371,36 +369,6 @@ def export_keys(
     return report.exit_code(strict)
 
 
-@contextmanager
-def export_target(target: str, report: TransferSummary, *, force: bool) -> Iterator[BinaryIO | None]:
-    """Yield the file to export to, or None for a directory. Mark it if the export fails, so that an import tells."""
-    if target == "-" or is_jsonl_path(target):
-        with (
-            nullcontext(sys.stdout.buffer) if target == "-" else atomic_write(Path(target)) as file,
-            marking_failure(report, lambda: file.write(encode_line(FAILED_EXPORT))),
-        ):
-            yield file
-    else:
-        check_directory(Path(target), force=force)
-        marker = Path(target, FAILED_EXPORT_FILE)
-        marker.unlink(missing_ok=True)
-        with marking_failure(report, partial(marker.touch, 0o600, exist_ok=False)):
-            yield None
-
-
-@contextmanager
-def marking_failure(report: TransferSummary, mark: Callable[[], object]) -> Iterator[None]:
-    """Call `mark` if the block raises, or if `report` has a failure at its end."""
-    try:
-        yield
-    except BaseException:
-        with suppress(OSError):
-            mark()
-        raise
-    if report.exit_code(strict=False):
-        mark()
-
-
 def may_read_all(node: Client) -> bool:
     """Return whether the client may list all keyspaces and check the store, which a user needs a grant for."""
     identity = node.call("auth.whoami")
@@ -440,11 +408,6 @@ def sharded_names(node: Client, only: str | None = None) -> list[str]:
 
 def damaged_key_text(*, may_be_remote: bool) -> str:
     return f"the key is damaged on the disk of {'the node that served it' if may_be_remote else 'this node'}"
-
-
-def is_jsonl_path(target: str) -> bool:
-    path = Path(target)
-    return path.suffix.lower() in (".jsonl", ".ndjson") and not path.is_dir()
 
 
 def keyspaces_to_export(
@@ -566,21 +529,6 @@ def write_files(
                 report.skip(skipped._replace(path=prefix + skipped.path))
             report.count, report.bytes = writer.files, writer.bytes
             step(1)
-
-
-def check_directory(root: Path, *, force: bool) -> None:
-    """Raise PeernodeError unless `root` is absent, an empty directory, or any directory with `force`."""
-    if not root.exists():
-        return
-    if not root.is_dir():
-        raise PeernodeError(
-            f"{root} exists and is not a directory",
-            code="invalid",
-            hint="export to a directory, or to a file whose name ends in .jsonl",
-        )
-    if not force and any(root.iterdir()):
-        hint = "export to a new directory, or use --force to replace files of the same name"
-        raise PeernodeError(f"{root} is not empty", code="invalid", hint=hint)
 
 
 def expected_key_count(node: Client, prefix: str, keyspace: str | None) -> int | None:

@@ -3,8 +3,8 @@
 A hold only helps a cut to succeed on a busy keyspace. The cut is valid because of the count of YES votes, so a voter
 may end or decline a hold at any time, and does not store it.
 
-A hold refuses only a `Prepare` that has `can_wait` set, and a YES on any other ends it. The coordinator sets that
-flag during the first half of a transaction's timeout, so it is the cut that fails if the two compete.
+A hold refuses only a `Prepare` that has `can_wait` set, and a YES on any other ends it. The coordinator clears
+that flag in time (hold_budget.py), so it is the cut that fails if the two compete.
 """
 
 from __future__ import annotations

@@ -6,12 +6,12 @@ import pytest
 import trio
 from msgspec.structs import replace
 
-from peernode.protocol.commit.coordinator import Coordinator
 from peernode.protocol.commit.cuts import component, scan
 from peernode.protocol.commit.cuts.component import CloseCut, CutOpened, OpenCut, ReadCut
 from peernode.protocol.commit.cuts.holds import VoteHolds
 from peernode.protocol.commit.cuts.scan import CutScan
 from peernode.protocol.commit.cuts.taker import CutTaker
+from peernode.protocol.commit.hold_budget import HoldBudget
 from peernode.protocol.commit.messages import ReportRequest
 from peernode.protocol.commit.request_handlers import Transactions
 from peernode.protocol.commit.request_types import TxnCommitted
@@ -249,13 +249,13 @@ def holds_urgent_transactions(patch):
 @caught_by(time_for_one_attempt, "B6")
 def refusal_takes_no_time(patch):
     """A coordinator offers to wait although the refusal alone would use up the timeout."""
-    patch.setattr(Coordinator, "_refusal_s", lambda *_: 0.0)
+    patch.setattr(HoldBudget, "_refusal_s", lambda *_: 0.0)
 
 
 @caught_by(links_have_just_slowed, "B6")
 def trusts_the_measured_round_trip(patch):
     """A coordinator ignores how long its latest attempt has taken."""
-    patch.setattr(Coordinator, "_last_attempt_s", property(lambda _: 0.0, noop), raising=False)
+    patch.setattr(HoldBudget, "last_attempt_s", property(lambda _: 0.0, noop), raising=False)
 
 
 @caught_by(majority_is_missing, "B7")
