@@ -133,7 +133,11 @@ class Rounds:
         for group, voters in current.voters.items():
             request = ReportRequest(round_id, group, current.hold)
             for voter in voters:
-                if current.awaits(group, voter) and self._can_report(voter):
+                if not current.awaits(group, voter) or not self._can_report(voter):
+                    continue
+                if current.hold and voter == self._outbox.me:
+                    self._hold_with_others(turn, request, voters)
+                else:
                     self._outbox.send(voter, request)
         self.timers.after(
             turn.now,
@@ -141,6 +145,20 @@ class Rounds:
             lambda turn: self._poll(turn, round_id, until_s),
             unless=lambda: round_id not in self._running,
         )
+
+    def _hold_with_others(self, turn: Turn, request: ReportRequest, voters: tuple[NodeId, ...]) -> None:
+        """Ask this node's voter to hold when the request reaches the nearest other one.
+
+        If it held alone, transactions would commit without it. That takes ballot 1, which delays the reports.
+        """
+        me = self._outbox.me
+        delay_s = min((self._outbox.round_trip_s([node]) for node in voters if node != me), default=0.0) / 2
+
+        def send(_: Turn) -> None:
+            if request.round_id in self._running:
+                self._outbox.send(me, request)
+
+        self.timers.after(turn.now, delay_s, send)
 
     def _finish(self, turn: Turn, round_id: RoundId) -> None:
         current = self._running.pop(round_id)

@@ -10,7 +10,6 @@ from __future__ import annotations
 
 import tempfile
 from collections import Counter
-from math import inf
 from pathlib import Path
 from random import Random
 
@@ -35,6 +34,8 @@ ACCOUNTS = [(keyspace, b"%d" % number) for keyspace in KEYSPACES for number in r
 TOTAL = 12
 """So little money that most accounts are empty. An empty account has no key, so keys come and go all the time."""
 RESPONSE_TIMEOUT_S = 20.0
+WRITING_S = 7.0
+"""How long the clients write on slow links: enough for one attempt at a cut."""
 
 
 class Bank:
@@ -100,9 +101,10 @@ class Bank:
                 "transfer" if isinstance(outcome, TxnCommitted | TxnConflicted) else "failed transfer"
             ] += 1
 
-    async def keep_writing(self, host: Host, timeout_ms: int) -> None:
+    async def keep_writing(self, host: Host, key: bytes, timeout_ms: int) -> None:
         """Commit to keys that no other client uses, so that only a backup can cause a delay."""
-        writes = tuple(Assign(keyspace, host.name.encode(), b"0") for keyspace in KEYSPACES)
+        writes = tuple(Assign(keyspace, key, b"0") for keyspace in KEYSPACES)
+        await trio.sleep(self._random.uniform(0, 0.8))
         while True:
             outcome = await host.ask(lambda ref: Transact(ref, (), writes, timeout_ms=timeout_ms))
             assert isinstance(outcome, TxnCommitted), f"B6: {outcome} with a timeout of {timeout_ms} ms"
@@ -164,16 +166,20 @@ def calm_run(seed: int, backups: int = 15) -> None:
 
 
 def slow_run(
-    seed: int, timeout_ms: int, writing_s: float = inf, *, delay_s: float = 0.4, is_sudden: bool = False
+    seed: int, timeout_ms: int, *, can_wait: bool, delay_s: float = 0.4, is_sudden: bool = False
 ) -> None:
-    """Take three backups at once, with `delay_s` each way between all nodes, which write for `writing_s`.
+    """Take three backups at once, with `delay_s` each way between all nodes, on which clients keep writing.
 
+    If the clients `can_wait` for a hold, the backups must succeed meanwhile, and otherwise once they have stopped.
     If `is_sudden`, the links become slow so late that the nodes have not measured that yet.
     """
 
-    async def write(bank: Bank, host: Host) -> None:
-        with trio.move_on_after(writing_s):
-            await bank.keep_writing(host, timeout_ms)
+    async def write(bank: Bank) -> None:
+        with trio.move_on_after(WRITING_S):
+            async with trio.open_nursery() as nursery:
+                for number, host in enumerate(bank.hosts * (3 if can_wait else 1)):
+                    nursery.start_soon(bank.keep_writing, host, b"client%d" % number, timeout_ms)
+        assert bank.results["backup"] == 3 or not can_wait, f"B5: under load, {bank.results}"
 
     async def script(bank: Bank) -> None:
         if not is_sudden:
@@ -181,15 +187,11 @@ def slow_run(
         await bank.start(3)
         await trio.sleep(2)
         bank.simulation.network.latency_s = delay_s, 1.02 * delay_s
-        async with trio.open_nursery() as writers:
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(write, bank)
+            await trio.sleep(1.5)
             for host in bank.hosts:
-                writers.start_soon(write, bank, host)
-            await trio.sleep(1)
-            async with trio.open_nursery() as backups:
-                for host in bank.hosts:
-                    backups.start_soon(bank.back_up, host)
-            await trio.sleep(timeout_ms / 1000)
-            writers.cancel_scope.cancel()
+                nursery.start_soon(bank.back_up, host)
 
     results = with_bank(seed, script)
     assert results == {"backup": 3}, f"B5: {results}"

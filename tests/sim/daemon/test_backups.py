@@ -37,28 +37,28 @@ def test_backups_are_whole_under_faults(seed: int) -> None:
 
 def default_timeouts() -> None:
     """The transactions have the time to wait for a hold."""
-    slow_run(0, ACKS_WAIT_MS)
+    slow_run(0, ACKS_WAIT_MS, can_wait=True, delay_s=0.35)
 
 
 def time_for_one_attempt() -> None:
     """The transactions end each hold, so the backups succeed only after them."""
-    slow_run(0, 950, writing_s=5)
+    slow_run(0, 950, can_wait=False)
 
 
 def time_for_two_attempts() -> None:
     """The transactions wait for a hold, but not until its end."""
-    slow_run(0, 2000, writing_s=5)
+    slow_run(0, 2000, can_wait=False)
 
 
 def links_have_just_slowed() -> None:
     """There is time for one attempt, but the measured round trip is still that of a LAN."""
-    slow_run(0, 700, writing_s=4, delay_s=0.2, is_sudden=True)
+    slow_run(0, 700, can_wait=False, delay_s=0.2, is_sudden=True)
 
 
 SLOW_RUNS = default_timeouts, time_for_one_attempt, time_for_two_attempts, links_have_just_slowed
 
 
-@pytest.mark.long(except_for=["time_for_two_attempts"])
+@pytest.mark.long
 @pytest.mark.parametrize("run", SLOW_RUNS, ids=lambda run: run.__name__)
 def test_backups_fail_no_transaction_on_slow_links(run) -> None:
     """A hold lasts as long as the round trips require, but takes at most half of a transaction's timeout."""
