@@ -95,7 +95,7 @@ def write_private_files(contents: dict[Path, bytes]) -> None:
                     undo.callback(path.unlink)
                     file.write(content)
                     file.flush()
-                    sync_file(file)
+                    sync_file(file.fileno())
             except OSError as error:
                 hint = "choose a new file name in an existing directory; to reuse a cluster key, pass --key"
                 raise PeernodeError(

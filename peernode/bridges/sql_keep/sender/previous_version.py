@@ -70,7 +70,7 @@ class PreviousVersion:
                     file.seek(kept.page_count * (WORD.size + kept.head.page_bytes))
                     file.writelines(WORD.pack(number) + patch.read(number) for number in numbers)
                     file.flush()
-                    sync_file(file)
+                    sync_file(file.fileno())
                 self._save(Kept(kept.head, [anchor.total, image.total], kept.page_count + len(numbers)))
                 return True
         self._path.unlink()

@@ -162,7 +162,7 @@ class StatePinner:
                 with (temporary / name).open("xb") as file:
                     file.write(encoded)
                     file.flush()
-                    sync_file(file)
+                    sync_file(file.fileno())
             sync_directory(temporary)
             temporary.rename(target)
             sync_directory(log.directory)

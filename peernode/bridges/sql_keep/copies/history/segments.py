@@ -133,7 +133,7 @@ class SegmentLog:
             sync_file(self._file)
         elif self.sizes:
             with suppress(OSError), (self.directory / max(self.sizes)).open("rb") as file:
-                sync_file(file)
+                sync_file(file.fileno())
 
     def close(self) -> None:
         if self._name:
