@@ -28,11 +28,12 @@ from ..blob_transfer import KeyspaceSaver
 from ..catch_up import awaited_parts, catch_up, describe, report_gaps, require_all
 from ..cut import Cut
 from ..formats.backup_file import (
+    INCOMPLETE_BACKUP,
     BackupWriter,
     open_backup,
     open_target,
     read_backup,
-    shortcomings,
+    torn_keyspaces,
     verify,
 )
 from ..formats.directory import Skipped
@@ -327,7 +328,8 @@ def restore(
 
     FILE is verified first: if it is damaged or truncated, nothing is written. Input from a pipe is written as it
     arrives. FILE can be the output of `peernode backup` or `peernode kv export`, or lines selected from a backup.
-    A key that the cluster cannot store is skipped: its line is named, and the exit code is 1.
+    A key that the cluster cannot store is skipped: its line is named, and the exit code is 1. So it is if the
+    backup may have only a part of a transaction.
 
     With --identity, the command needs no daemon. Start the restored node with `peernode run` afterwards. That node
     does not know who was admitted or removed after the backup, unless it can learn that from another member.
@@ -392,6 +394,8 @@ def restore(
                     time_ms=time_ms,
                     interceptor=manual.get(name),
                 )
+            for torn in torn_keyspaces(trailer, keyspace):
+                report.skip(torn)
     unchanged = stats.live - report.count
     withheld = {name: restore.withheld for name, restore in manual.items() if restore.withheld}
     settled = sum(restore.settled for restore in manual.values())
@@ -401,10 +405,7 @@ def restore(
         "keyspaces_created": stats.created,
         "not_restored": withheld,
     }
-    report.notes = stats.notes
-    if has_users or trailer.get("had_users"):
-        report.notes.append(USERS_LEFT_OUT)
-    report.notes += shortcomings(trailer)
+    report.notes = [*stats.notes, *omissions(trailer, has_users=bool(has_users))]
     if stats.created:
         report.notes.append(f"created {', '.join(printable(name.encode()) for name in stats.created)}")
     if kept := unchanged - settled - sum(restore.withheld + restore.failed for restore in manual.values()):
@@ -422,6 +423,14 @@ def restore(
         report.notes.append(f"keys that have expired since the backup: {stats.expired}")
     report.show(context.output, sys.stdout)
     return report.exit_code(strict=False)
+
+
+def omissions(trailer: dict[str, Any], *, has_users: bool) -> Iterator[str]:
+    """Yield a note for each kind of data that a restore cannot bring back."""
+    if has_users or trailer.get("had_users"):
+        yield USERS_LEFT_OUT
+    if trailer.get("partial"):
+        yield INCOMPLETE_BACKUP
 
 
 @contextmanager

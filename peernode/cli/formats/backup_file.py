@@ -36,7 +36,7 @@ from ...client import PeernodeError
 from ...client.answers import Keyspace
 from ...client.bulk import limit_error
 from ...responses import StoreInfo
-from ..output import printable, to_safe_json
+from ..output import to_safe_json
 from .directory import Skipped
 from .jsonl import (
     LINE_BYTES_MAX,
@@ -286,13 +286,12 @@ def verify(name: str, file: BinaryIO, rewind: Callable[[], object], time_ms: Cal
     rewind()
 
 
-def shortcomings(trailer: dict[str, Any]) -> list[str]:
-    """Return a note for each failure that a backup has recorded in its last line."""
-    notes = [INCOMPLETE_BACKUP] if trailer.get("partial") else []
-    if isinstance(torn := trailer.get("torn"), list):
-        names = printable(", ".join(map(str, torn)).encode(errors="replace"))
-        notes.append(f"the backup may have only a part of a transaction in: {names}")
-    return notes
+def torn_keyspaces(trailer: dict[str, Any], only: str | None = None) -> Iterator[Skipped]:
+    """Yield a failure for each keyspace, or `only` for one, that a backup could not save as of one moment."""
+    for name in torn if isinstance(torn := trailer.get("torn"), list) else ():
+        if only in (None, name):
+            reason = "the backup has failed, and may have only a part of a transaction"
+            yield Skipped(f"keyspace {name}".encode(errors="replace"), reason, is_failure=True)
 
 
 def rejection_reason(record: ParsedLine) -> str:

@@ -17,7 +17,7 @@ from typing import BinaryIO, NamedTuple
 
 from ...client import NewItem, PeernodeError
 from ...text.pasted_input import NotUtf8Error
-from .backup_file import shortcomings
+from .backup_file import INCOMPLETE_BACKUP, torn_keyspaces
 from .csv_table import ROWS_ABOVE_MAX, TableRow, parse_header, read_table
 from .directory import EXPORT_HAS_FAILED, FAILED_EXPORT_FILE, Skipped, read_directory, walk_paths
 from .dotenv import ENV_BYTES_MAX, read_env
@@ -244,7 +244,8 @@ def from_lines(
             yield ImportRecord(location, line.size, content, line.keyspace)
         elif is_backup_metadata(line.metadata):
             notes += [] if BACKUP_NOTE in notes else [BACKUP_NOTE]
-            notes += shortcomings(line.metadata)
+            notes += [INCOMPLETE_BACKUP] if line.metadata.get("partial") else []
+            yield from (ImportRecord(location, 0, torn) for torn in torn_keyspaces(line.metadata))
             definitions += [line] * is_definition(line.metadata)
         else:
             reason = "the line has no key, and is not a valid line of a backup"

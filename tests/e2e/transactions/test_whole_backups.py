@@ -135,8 +135,8 @@ def test_backup_without_a_majority_saves_the_replica_and_fails(daemons: Daemons,
     exported, target = tmp_path / "bank.jsonl", daemons("target", "other").start()
     assert save(daemons, voters[0], "kv", "export", exported, "-k", "bank", code=1)["failed"] == 1
     assert "failed export" in save(daemons, target, "restore", exported, code=1)["skipped"][0]["reason"]
-    notes = save(daemons, target, "restore", file)["notes"]
-    assert any("part of a transaction in: bank, savings" in note for note in notes)
+    failures = save(daemons, target, "restore", file, code=1)["skipped"]
+    assert [failure["path"] for failure in failures] == ["keyspace bank", "keyspace savings"]
 
 
 @pytest.mark.long

@@ -344,4 +344,5 @@ def test_interrupted_export_to_a_pipe_is_marked(
 def test_import_repeats_what_a_backup_says_it_lacks(pair: Daemons, tmp_path: Path) -> None:
     """`restore` is not the only command that reads a backup."""
     (file := tmp_path / "all.jsonl").write_text('{"backup": "end", "keys": 0, "torn": ["bank"]}\n')
-    assert "part of a transaction in: bank" in run_json(pair, "kv", "import", file)["notes"][-1]
+    loaded = run_command(pair, "kv", "import", str(file))
+    assert loaded.returncode == 1 and "keyspace bank: the backup has failed" in loaded.stderr
