@@ -205,7 +205,8 @@ class Uplink(Component):
             self._proceed(turn)
 
     def on_durable(self, turn: Turn, commit_number: CommitNumber) -> None:
-        self._awaited.finish(commit_number)
+        if self._awaited.finish(commit_number):  # the disk works, so the pause after a failed commit is over
+            self._step_at_s = min(self._step_at_s, turn.now.mono_s + STEP_S)
         connection, (own, _) = self._connection, self._replica.to_announce
         if connection and connection.push_at_s == inf and any(map(self._outbox.is_waiting, own)):
             connection.push_at_s = turn.now.mono_s
