@@ -89,7 +89,7 @@ def test_counters_and_tokens_work_across_versions(daemons: Daemons, then: str) -
 def test_members_shows_versions_in_a_mixed_cluster(daemons: Daemons, then: str) -> None:
     """`members` shows a VERSION column only while versions differ.
 
-    An old node also replicates client tickets without counting them as keys.
+    An old node also replicates client tickets without counting them as keys, and needs no decider of conditions.
     """
     new = daemons("new").start()
     assert "VERSION" not in daemons.command("members", "--node", "new").stdout
@@ -105,6 +105,8 @@ def test_members_shows_versions_in_a_mixed_cluster(daemons: Daemons, then: str) 
         wait_until(lambda: digest(new) == digest(old))
         assert there.status()["keys"] == 1
         wait_until(lambda: there.health()["healthy"])
+    verdict = daemons.command("ok-to-stop", "--node", "new")
+    assert "conditional" not in verdict.stdout + verdict.stderr
 
 
 def restart(node: Daemon, others: tuple[Daemon, Daemon]) -> None:

@@ -98,6 +98,10 @@ class StopCheck:
             return
         holders = [holder for holder in (view.decider, view.backup, view.arbiter) if holder is not None]
         others = [holder.node for holder in holders if holder != me]
+        # A member that runs 1.0 decides its own conditions.
+        dependents = set(self._others(survey, ROOT_STORE)).difference(
+            self._conditions.candidates.outdated_members()
+        )
         if (
             view.backup is not None
             and me in holders
@@ -105,7 +109,7 @@ class StopCheck:
         ):
             names = short_list(sorted(f"{self._label_of(node)} {self._absence(node)}" for node in absent))
             verdict.reasons.append(f"no member could decide conditions ({names})")
-        elif view.decider == me and not self._conditions.has_successor and self._others(survey, ROOT_STORE):
+        elif view.decider == me and dependents and not self._conditions.has_successor:
             verdict.warnings.append(
                 "conditional requests would be refused, because no other member is fit to decide them"
             )
