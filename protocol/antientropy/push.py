@@ -3,10 +3,8 @@
 The next heartbeats also announce each head of the version vector that has advanced. A peer that missed a batch
 notices the gap and pulls the entries (see receiver.py).
 
-A batch is merged even beyond such a gap, with two exceptions. A counter's value may depend on a missing row. A
-version in a keyspace with siblings would stay uncovered for as long as it lives if the gap never closed, because no
-node can rewrite it (see gc/orphan_entry_rewrite.py). Such an *early* batch is kept until the gap has closed. If it
-were discarded, it would open the next gap.
+A batch is merged even beyond such a gap, unless it changes a counter, whose value may depend on a missing row. Such
+an *early* batch is kept until the gap has closed. If it were discarded, it would open the next gap.
 """
 
 from __future__ import annotations
@@ -18,10 +16,9 @@ from ..config import Config
 from ..core.component import Component, MessageHandler
 from ..core.disk import DiskView
 from ..core.head_announcements import Announcements
-from ..core.rows import Entry
 from ..core.turn import Turn
 from ..errors import CloseReason, ProtocolViolation, RequestError
-from ..keyspaces.definitions import SIBLINGS_KEYSPACE, SYSTEM_KEYSPACE
+from ..keyspaces.definitions import SYSTEM_KEYSPACE
 from ..limits import EARLY_BATCHES_BYTES_MAX, HEARTBEAT_HEADS_MAX
 from ..membership.cluster_view import ClusterView
 from ..replica.companions import Companions
@@ -163,7 +160,7 @@ class EntryPusher(Component):
         """
         origin = author, batch.lineage
         has_gap = batch.first > self._replica.versions.staged_head(origin) + 1
-        if has_gap and self._needs_earlier_writes(entries := batch.entries(author)):
+        if has_gap and self._companions.involves_counter(entries := batch.entries(author)):
             size = sum(map(row_bytes, entries))
             self._early.setdefault(origin, []).append(EarlyBatch(link, batch, size, until_s))
             self._early_bytes += size
@@ -175,12 +172,6 @@ class EntryPusher(Component):
         if self._companions.is_partial(author, batch) or self._may_show_false_conflict(link, author, batch):
             return False
         return self._replica.merge_batch(turn, author, batch)
-
-    def _needs_earlier_writes(self, entries: list[Entry]) -> bool:
-        has_version = any(
-            entry.keyspace == SIBLINGS_KEYSPACE and entry.value is not None for entry in entries
-        )
-        return has_version or self._companions.involves_counter(entries)
 
     def _discard_early(self) -> None:
         self._early, self._early_bytes = {}, 0
@@ -194,9 +185,10 @@ class EntryPusher(Component):
     def _may_show_false_conflict(self, link: PeerLink, author: NodeId, batch: Batch) -> bool:
         """Return whether a version in a batch conflicts with a local one whose delete this store may have missed.
 
-        That is ruled out only if the batch comes directly from its author, and a sync on that link has finished. A
-        peer that relays a batch may have received only a part of what the author had.
+        That is ruled out only if the batch comes directly from its author, follows no gap, and a sync on that link
+        has finished. A peer that relays a batch may have received only a part of what the author had.
         """
-        if link.peer == author and self._sync.peers.has_compared(link.id):
+        has_gap = batch.first > self._replica.versions.staged_head((author, batch.lineage)) + 1
+        if link.peer == author and self._sync.peers.has_compared(link.id) and not has_gap:
             return False
         return any(map(self._withholding.has_rival, batch.entries(author)))

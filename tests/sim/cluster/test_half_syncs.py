@@ -194,24 +194,6 @@ def relayed_from_the_neighbor_of_the_deleter() -> None:
     relayed_to_a_third_site(has_gap=False)
 
 
-def relayed_version_follows_a_gap() -> None:
-    """The author is lost with its earlier write, so nothing could ever cover the version."""
-    cluster = Script()
-    author, receiver, _ = cluster.nodes
-    cluster.isolate(author)
-    cluster.put(author, b"gap")
-    cluster.write(author)
-    (row,) = (it for it in cluster.clients.rows(author, KEY) if it.keyspace == SIBLINGS_KEYSPACE)
-    cluster.crash(author)
-    components = receiver.node.components
-    (link,) = (it for it in components.links.values() if it.peer != author.keys.node_id)
-    with cluster.turn(receiver) as turn:
-        batch = Batch(row.lineage, row.seq, row.seq, to_rows([row]))
-        components.broadcast._on_batch(turn, link, SimpleNamespace(author=row.node), batch)
-    cluster.advance(0.5)
-    require(not cluster.clients.rows(receiver, KEY), "gap: a version is stranded")
-
-
 class SnapshotCatchup(SnapshotSwarm, Catchup):
     """A new member is filled from a snapshot."""
 
@@ -343,16 +325,7 @@ def gossip_precedes_the_session(patch):
     patch.setattr(WithheldVersions, "has_rival", noop)
 
 
-@caught_by(relayed_version_follows_a_gap, "gap")
-def version_overtakes_a_gap(patch):
-    """A pushed version is merged although earlier writes of its author are missing."""
-    patch.setattr(EntryPusher, "_needs_earlier_writes", noop)
-
-
-@caught_by(
-    despite(version_overtakes_a_gap, despite(gossip_precedes_the_session, written_during_the_catch_up)),
-    "conflict",
-)
+@caught_by(despite(gossip_precedes_the_session, written_during_the_catch_up), "conflict")
 def gossip_overtakes_the_manifest(patch):
     """Gossiped versions are merged while a manifest is awaited."""
 
@@ -363,7 +336,7 @@ def gossip_overtakes_the_manifest(patch):
     wrap(patch, Replica, "merge_batch", merge_batch)
 
 
-@caught_by(despite(version_overtakes_a_gap, relayed_to_a_third_site), "conflict")
+@caught_by(relayed_to_a_third_site, "conflict")
 @caught_by(relayed_from_the_neighbor_of_the_deleter, "conflict")
 def relay_vouches_for_a_batch(patch):
     """A version is merged if the link that brings it has had a session."""

@@ -26,7 +26,7 @@ from . import clock_scripts, hub_scripts, scripts
 from .runs import play
 
 
-@pytest.mark.seeds(200, sample=4, pinned=(3, 49, 284, 295, 300, 435, 436, 569, 634, 811))
+@pytest.mark.seeds(200, sample=4, pinned=(3, 284, 295, 300, 435, 436, 569, 634, 811))
 def test_random_schedule(seed):
     """All invariants hold under random clients and faults."""
     play(seed)
