@@ -15,7 +15,7 @@ from msgspec.structs import replace
 from ..clock import timestamp_ms
 from ..core.rows import Entry
 from ..core.turn import Turn
-from ..keyspaces.definitions import LEAF_ROW_PREFIX, SIBLINGS_KEYSPACE, SYSTEM_KEYSPACE
+from ..keyspaces.definitions import SIBLINGS_KEYSPACE
 from ..membership.cluster_view import ClusterView
 from ..replica.replica import Replica
 from ..replica.store import Origin, Store
@@ -76,14 +76,8 @@ class OrphanRewriter:
 
     def _may_rewrite(self, entry: Entry, cutoff_ms: int) -> bool:
         replica = self._replica
-        # A restored member finds such rows on its peers. If the leaf uses another member, nothing replaces them.
-        is_own_leaf_row = (
-            entry.keyspace == SYSTEM_KEYSPACE
-            and entry.key.startswith(LEAF_ROW_PREFIX)
-            and entry.node == replica.origin[0]
-        )
         if (
-            not (entry.keyspace in replica.horizons.gc_keyspaces or is_own_leaf_row)
+            entry.keyspace not in replica.horizons.gc_keyspaces
             or replica.keyspaces.has_voters(
                 entry.keyspace
             )  # its timestamp is the version that clients compare

@@ -40,8 +40,6 @@ INTERNAL_KEY_PREFIX = b"\0"
 
 It cannot clash with the key of a keyspace definition, which starts with a printable name.
 """
-LEAF_ROW_PREFIX = INTERNAL_KEY_PREFIX + b"leaf-"
-"""The prefix of the system keyspace's rows about leaves. One is written for each upload, and the index needs none."""
 
 ID_BYTES = 8
 

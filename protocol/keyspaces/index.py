@@ -25,7 +25,6 @@ from .definitions import (
     ID_BYTES,
     IMPLICIT_NAME_BIT,
     INTERNAL_KEY_PREFIX,
-    LEAF_ROW_PREFIX,
     MEMBERS_KEYSPACE,
     SIBLINGS_KEYSPACE,
     KeyspaceDefinition,
@@ -48,6 +47,8 @@ from .policies import LWW
 from .shard_directory import NAME_PREFIX, PLACEMENT_PREFIX, PURGED_PREFIX, ShardDirectory
 from .voter_identity import VoterId
 
+LEAF_ROW_PREFIX = b"\0leaf-"
+"""The prefix of the system keyspace's rows about leaves. One is written for each upload, and the index needs none."""
 CONFLICT_IDS_SHOWN = 4
 """The maximum number of ids listed in the error about conflicting definitions of a keyspace.
 

@@ -25,7 +25,8 @@ from peernode.protocol.commit.lock_record import decode_lock
 from peernode.protocol.core.effects import Stage
 from peernode.protocol.core.rows import DroppedRow, Entry, RowBlock
 from peernode.protocol.errors import RequestError
-from peernode.protocol.keyspaces.definitions import LEAF_ROW_PREFIX, LOCKS_KEYSPACE, SYSTEM_KEYSPACE
+from peernode.protocol.keyspaces.definitions import LOCKS_KEYSPACE, SYSTEM_KEYSPACE
+from peernode.protocol.keyspaces.index import LEAF_ROW_PREFIX
 from peernode.protocol.limits import CLOCK_RATE_RATIO_MAX
 
 from ...api.api import Api, FeatureState

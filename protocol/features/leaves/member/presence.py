@@ -18,7 +18,7 @@ from ....core.component import Component
 from ....core.rows import Entry, MetaRow
 from ....core.turn import Turn
 from ....errors import DECODE_ERRORS
-from ....keyspaces.definitions import LEAF_ROW_PREFIX, SYSTEM_KEYSPACE
+from ....keyspaces.definitions import SYSTEM_KEYSPACE
 from ....store_wiring import StoreComponents
 from ....types import CommitNumber, Instant, NodeId
 from ...events.selected import LeafPlace
@@ -191,9 +191,7 @@ class LeafRecordsTask:
             if self._scanned == (users.change_count, members) or users.damaged:
                 return True
             self._scanned = users.change_count, members
-        rows = list(
-            islice(self._root.store.scan(SYSTEM_KEYSPACE, LEAF_ROW_PREFIX, self._after, []), rows_max)
-        )
+        rows = list(islice(self._root.store.scan(SYSTEM_KEYSPACE, b"\0leaf-", self._after, []), rows_max))
         for row in rows:
             if not (row.value and self._replica.is_newest(row)):
                 continue
