@@ -387,6 +387,8 @@ def manifest_interrupted() -> None:
     """
     cluster = cluster_with_key()
     a, c, d = cluster.nodes
+    cluster.fill(a, 60)  # more than one chunk of the manifest holds
+    cluster.advance(1)
     cluster.isolate(c)
     cluster.isolate(d)
     cluster.delete_and_purge(a, KEY)
