@@ -281,7 +281,7 @@ class RowMerger:
         has_horizon = bool(self._old_deletes.of(row.pending.table).horizon_ms)
         match case := classify_change(row, is_sent=version.change in sent, has_horizon=has_horizon):
             case ChangeCase.ALREADY_SENT:
-                return row.recorded_as(version, record.context)
+                return row.recorded_as_sent(version)
             case ChangeCase.ALREADY_STORED:
                 return row.recorded_as(resolve_siblings(stored).winner, "")
             case ChangeCase.REVERTED:

@@ -22,6 +22,7 @@ from .row_versions import (
     RowBody,
     RowRecord,
     body_of,
+    checksum,
     record_for,
     resolve_siblings,
     rows_agree,
@@ -69,6 +70,27 @@ class LoggedRow(NamedTuple):
     def recorded_as(self, version: ItemVersion, context: str) -> OutgoingRow:
         """Return the plan to record that the row has a `version` that is already in the keyspace."""
         return OutgoingRow(self.pending, self.store_key, record=record_for(version, context, self.current))
+
+    def recorded_as_sent(self, version: ItemVersion) -> OutgoingRow:
+        """Return the plan to record a `version` that was sent before a crash.
+
+        An unlogged change may have followed. The record must then differ from the row, so that it is noticed.
+        """
+        body, attempt = body_of(version), self.record.outgoing
+        sent = next(
+            (body_of(stored) for stored in self.stored.versions if stored.change == version.change), None
+        )
+        if sent is not None:
+            content, has_changed = sent.row, not rows_agree(sent.row, body.row)
+        else:  # another database has replaced it, so the earlier content stands in
+            content = self.record.row
+            # An attempt is recorded for every change but a delete.
+            sent_checksum = attempt.checksum if attempt and attempt.change == version.change else checksum({})
+            has_changed = sent_checksum != checksum(self.current or {})
+        if not has_changed:
+            return self.recorded_as(version, self.record.context)
+        record = record_for(version._replace(body=body._replace(row=content)), self.record.context, content)
+        return OutgoingRow(self.pending, self.store_key, record=record)
 
 
 class ChangeCase(Enum):

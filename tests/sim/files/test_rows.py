@@ -12,7 +12,7 @@ from peernode.bridges.sql_sync.row_versions import FIRST, RowRecord
 from peernode.bridges.versions import WonConflict
 
 from ..mutation import caught_by, mutants_of, wrap
-from .rows import play, simulation_in
+from .rows import NAMES, play, simulation_in
 from .simulation import in_new_home
 
 pytestmark = pytest.mark.fast
@@ -192,3 +192,20 @@ def takes_an_ancestor_for_a_restore(patch):
 def test_mutant_is_caught(mutant):
     """Each mutant fails the check that is meant to catch it."""
     mutant.assert_caught()
+
+
+@pytest.mark.parametrize("is_replaced", [False, True])
+@pytest.mark.parametrize("first_change", ["edit", "delete"])
+def test_unlogged_edit_after_an_unrecorded_send_is_kept(tmp_path, first_change, is_replaced):
+    """The bridge is killed after it has sent a change, and the row is then written without the triggers."""
+    with simulation_in(tmp_path) as simulation:
+        away, name = simulation.away, NAMES[0]
+        getattr(away, first_change)(name)
+        away.run_bridge(AFTER_THE_WRITE if first_change == "edit" else 1)
+        ((last,),) = away.backend.run("SELECT max(n) FROM _pn_log")
+        away.edit(name)
+        away.backend.run("DELETE FROM _pn_log WHERE n > ?", last)
+        if is_replaced:
+            simulation.leave()
+            simulation.change("edit", name)
+        simulation.end()
