@@ -320,7 +320,8 @@ def test_corrupt_row_does_not_hide_other_keys(daemons: Daemons) -> None:
     file = daemons.home / "all.jsonl"
     exported = daemons.command("kv", "export", str(file), "--node", "a")
     assert (exported.returncode, "failed bad: the key is damaged" in exported.stderr) == (1, True)
-    assert [json.loads(line)["key"] for line in file.read_text().splitlines()] == ["a", "c"]
+    *items, last = map(json.loads, file.read_text().splitlines())
+    assert ([item["key"] for item in items], last) == (["a", "c"], {"export": "failed"})
     saved = daemons.command("backup", str(file), "--node", "a")
     assert (saved.returncode, "failed bad: the key is damaged" in saved.stderr) == (1, True)
     assert [json.loads(line).get("key") for line in file.read_text().splitlines()] == [None, "a", "c", None]
