@@ -36,7 +36,7 @@ def hasty(*arguments):
     return connection
 writer.open_writer = hasty
 """
-JOURNAL_UNSYNCED = "from peernode.store.journal import files; files._sync_data = lambda file: None"
+JOURNAL_UNSYNCED = "from peernode.store.journal import files; files.sync_file = lambda *_, **__: None"
 
 
 # The order of system calls

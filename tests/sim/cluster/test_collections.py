@@ -176,7 +176,7 @@ def ttl_outlives_its_collection(patch):
     """A TTL ranks by its own timestamp, and not by the collection that it was set on."""
 
     def by_its_own_timestamp(original, self, turn, *rest):
-        key, view, deadline_ms, _, source = rest
+        key, view, deadline_ms, _, source, *_ = rest
         original(self, turn, key, view, deadline_ms, self._clock.tick(turn.now), source)
 
     wrap(patch, TtlWriter, "_stage", by_its_own_timestamp)

@@ -173,7 +173,7 @@ def ignores_failed_checkpoints(patch):
 @caught_by(partial(power_cuts, Case(1, 20)), "acknowledged")
 def appends_without_sync(patch):
     """A record is acknowledged without being synced."""
-    during(patch, StoreWriter, "append", files, "_sync_data", noop)
+    during(patch, StoreWriter, "append", files, "sync_file", noop)
 
 
 @caught_by(failed_append, "acknowledged")
