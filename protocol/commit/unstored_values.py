@@ -5,8 +5,8 @@ only staged. A crash or a full disk can lose those entries, but not the commit: 
 under other sequence numbers. The same holds for the values of a quorum read. Two rules protect such a token:
 
 1. A node that may have lost such entries never writes under that lineage (writer id) again, because a later entry
-   would take or pass their numbers. recovery/write_gate.py applies this after a crash, and this module after a
-   failed commit.
+   would take or pass their numbers. Each run has a new lineage (recovery/write_gate.py), and this module begins
+   another after a failed commit.
 2. A reader stops waiting for lost entries only after it has caught up with a majority of every keyspace's voters
    (cuts/rounds.py). It then has every commit that was acknowledged before its request. It also catches up with
    the writer, or with all remaining members if the writer was removed from the cluster.
@@ -70,8 +70,6 @@ class UnstoredValues(Component):
     def end_turn(self, turn: Turn) -> None:
         if turn.has_early_reply:
             self._exposed_seq = self._replica.versions.staged_head(self._replica.origin)
-        if self._transactions.has_stopped and self._has_voters():
-            self._write_gate.record_stop(turn)
 
     def on_commit_failed(self, turn: Turn, error: RequestError) -> None:
         if self._exposed_seq > self._replica.versions.own_head and self._has_voters():

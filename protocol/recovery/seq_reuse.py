@@ -1,7 +1,7 @@
 """Rewrites entries whose sequence numbers may have been used twice.
 
-Suppose that a rollback passes the write gate, because it includes the running process, or because only a member
-that the node does not know has the later writes. The node then reuses their sequence numbers. Version vectors then
+A snapshot that includes the running process keeps its lineage, so the node reuses the sequence numbers of its later
+writes. Version vectors then
 cover both entries, so sync transfers neither. Eventually a peer proves the rollback, by its knowledge of this node
 or by the entries that it holds (see antientropy/divergence.py). The node then rewrites the entries with those
 numbers under a new lineage, keeping their timestamps: first its local entries, then those that it re-fetches from
@@ -26,13 +26,12 @@ from ..types import LinkId, NodeId
 
 
 class SeqReuseRepair:
-    """Remembers this node's sequence number at startup, and rewrites later entries after a rollback."""
+    """Rewrites the entries of this run after a rollback of the running process."""
 
     def __init__(self, replica: Replica, store: Store) -> None:
         self._replica, self._store = replica, store
-        self._start_origin = replica.origin
-        self._start_head = replica.versions.own_head
-        self._start_next_seq = replica.versions.next_seq
+        self._origin = replica.origin
+        """The origin whose sequence numbers may be reused."""
         self._start_hlc = int.from_bytes(store.get_meta(HLC_META_KEY) or b"", "big")
         self.refetch_above = 0
         """Entries with later timestamps must be re-fetched from all peers, even if covered. 0 if no sequence number
@@ -42,19 +41,9 @@ class SeqReuseRepair:
         """The peers whose re-fetch is complete, and that must be pulled from once more with our own head lowered."""
 
     def begin(self) -> None:
-        """Start the repair, on learning that the data directory was rolled back before this run.
-
-        Every entry written in this run may have a reused sequence number. If there is none, no repair is needed.
-        """
-        is_writing = (
-            self._replica.origin == self._start_origin
-            and self._replica.versions.next_seq > self._start_next_seq
-        )
-        if (
-            is_writing
-            or self._replica.versions.last_written_seq(self._start_origin[1]) >= self._start_next_seq
-        ):
-            self.refetch_above = self._start_hlc or 1
+        """Start the repair of the current lineage, before it is replaced. Any of its numbers may be reused."""
+        if self._replica.versions.next_seq > 1 and not self.refetch_above:
+            self._origin, self.refetch_above = self._replica.origin, self._start_hlc or 1
 
     def proves_reuse(self, origin: Origin, entries: list[Entry]) -> bool:
         """Return whether a peer's `entries` include a different write under one of our sequence numbers.
@@ -82,17 +71,17 @@ class SeqReuseRepair:
     def heads_for(self, peer: NodeId, heads: dict[Origin, int]) -> dict[Origin, int]:
         """Return the version vector to send in a pull to `peer`.
 
-        For a peer in `peers_to_resync`, this node's own head in `heads` is lowered to its value at startup.
+        For a peer in `peers_to_resync`, this node's own head in `heads` is lowered to 0.
         """
-        is_lowered = peer in self.peers_to_resync and heads.get(self._start_origin, 0) > self._start_head
-        return heads | {self._start_origin: self._start_head} if is_lowered else heads
+        is_lowered = peer in self.peers_to_resync and self._origin in heads
+        return heads | {self._origin: 0} if is_lowered else heads
 
     def on_resynced(self, turn: Turn, peer: NodeId, link: LinkId) -> None:
         """Tell a peer the real head after a pull with a lowered one, which it would otherwise remember for ever."""
         if peer in self.peers_to_resync:
             self.peers_to_resync.remove(peer)
-            head = self._replica.versions.staged_head(self._start_origin)
-            turn.send_after_commit((link,), DurableAck([(*self._start_origin, head)]))
+            head = self._replica.versions.staged_head(self._origin)
+            turn.send_after_commit((link,), DurableAck([(*self._origin, head)]))
 
     def rewrite(self, turn: Turn) -> None:
         """Rewrite, under the new lineage, the current entries whose sequence numbers may be reused."""
@@ -105,20 +94,14 @@ class SeqReuseRepair:
 
         A peer may cover that number without ever having had the original write.
         """
-        if all(
-            seq <= self._start_head for _, seq in SourceIndex().unpack(entry.source, (self._start_origin,))
-        ):
+        if not SourceIndex().unpack(entry.source, (self._origin,)):
             return entry
         return replace(entry, source=pack_source(self._replica.origin, self._replica.versions.next_seq))
 
     def _suspect_entries(self) -> list[Entry]:
         """Return the current entries with possibly reused sequence numbers, in write (timestamp) order."""
-        stored = self._store.by_origin(self._start_origin, self._start_head, corrupt=[])
+        stored = self._store.by_origin(self._origin, 0, corrupt=[])
         entries = [entry for entry in stored if not self._replica.is_staged((entry.keyspace, entry.key))]
-        entries += [
-            entry
-            for entry in self._replica.staged_entries()
-            if entry.origin == self._start_origin and entry.seq > self._start_head
-        ]
+        entries += [entry for entry in self._replica.staged_entries() if entry.origin == self._origin]
         valid = [entry for entry in entries if not self._replica.retractions.is_retracted(entry)]
         return sorted(valid, key=lambda entry: (entry.hlc, entry.seq))

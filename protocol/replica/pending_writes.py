@@ -22,21 +22,6 @@ GROUP_PREFIX_BYTES = 16
 _GROUPED_KEYSPACES = frozenset((COUNTERS_KEYSPACE, SIBLINGS_KEYSPACE))
 
 
-class SeqReservation(msgspec.Struct, frozen=True, array_like=True):
-    """A reservation of sequence numbers up to `seq` and timestamps up to `hlc`.
-
-    After a restart, the node continues above both.
-    """
-
-    lineage: int = 0
-    seq: int = 0
-    hlc: int = 0
-
-    @classmethod
-    def decode(cls, stored: bytes | None) -> SeqReservation:
-        return msgspec.msgpack.decode(stored, type=cls) if stored else cls()
-
-
 class StagedEntries:
     """The newest entry of each key that has been submitted to the store but is not durable yet."""
 
@@ -202,7 +187,6 @@ class PendingCommit(msgspec.Struct):
     displaced_entries: list[Entry] = []
     duplicates: set[Entry] = set()
     """Entries that only repeat a committed value that another voter has already written, and so change nothing."""
-    reserved: SeqReservation | None = None
     size: int = 0
     first_expiry_ms: int = NEVER_MS
     """The earliest expiry among the values in this commit. It may already be in the past."""

@@ -9,22 +9,18 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 
-import msgspec
-
-from ..clock import COUNTER_BITS, HybridClock
 from ..core.rows import Entry, MetaRow
 from ..core.turn import Turn
 from ..errors import CloseReason, ProtocolViolation
-from ..limits import LINEAGES_REPORTED_MAX, ORIGINS_KNOWN_MAX, RESERVED_MS, RESERVED_SEQS
+from ..limits import LINEAGES_REPORTED_MAX, ORIGINS_KNOWN_MAX
 from ..types import NodeId
 from .messages import Batch, batches_of
-from .pending_writes import CommitQueue, PendingCommit, SeqReservation
+from .pending_writes import CommitQueue, PendingCommit
 from .seq_ranges import NO_COVERAGE, Coverage
 from .store import Origin, Store
 from .vector_checkpoints import Vector, VectorCheckpoints, is_checkpoint
 
 LINEAGE_META_KEY = "lineage"
-RESERVED_META_KEY = "reserved"
 
 
 class VersionVector:
@@ -34,8 +30,8 @@ class VersionVector:
     currently writes.
     """
 
-    def __init__(self, origin: Origin, store: Store, clock: HybridClock, commits: CommitQueue) -> None:
-        self.origin, self._clock = origin, clock
+    def __init__(self, origin: Origin, store: Store, commits: CommitQueue) -> None:
+        self.origin = origin
         self.durable_coverage = store.coverage()
         self.staged_coverage = dict(self.durable_coverage)
         self.vector = {origin: coverage.head for origin, coverage in self.durable_coverage.items()}
@@ -47,26 +43,10 @@ class VersionVector:
         """The origins that may have staged or stored entries beyond their head in the durable version vector."""
         self.checkpoints = VectorCheckpoints(self.vector)
         self._commits = commits
-        self._reserved = self._durable_reservation = SeqReservation.decode(store.get_meta(RESERVED_META_KEY))
         self._last_written_seqs = {
             lineage: head for (node, lineage), head in self.vector.items() if node == origin[0]
         }
         self.next_seq = self.own_head + 1
-        if self._reserved.lineage == self.lineage:
-            # Writes within the last reservation may have been acknowledged to clients and then lost.
-            self.next_seq = max(self.next_seq, self._reserved.seq + 1)
-            clock.observe(self._reserved.hlc)
-        self.has_lost_reservation = self._reserved.lineage > self.lineage
-        """Whether the record of the sequence numbers that were reserved for the current lineage is lost.
-
-        This happens if the last run has replaced it with the reservation for a new lineage, and then failed to store
-        that lineage.
-        """
-        self._skipped = (self.origin, self.own_head, self.next_seq)
-        """(origin, head, next sequence number) at startup.
-
-        The numbers strictly between the two were never used, or belong to writes that this store has lost.
-        """
 
     # This node's sequence numbers
 
@@ -100,43 +80,6 @@ class VersionVector:
         do not count.
         """
         return self._last_written_seqs.get(lineage, 0)
-
-    def has_lost_writes(self, heads: Mapping[Origin, int]) -> bool:
-        """Return whether the vector `heads` includes writes of this node that a disk rollback has lost."""
-        origin = self._skipped[0]
-        return self.was_skipped(origin[1], self.checkpoints.head_in(heads, origin))
-
-    def was_skipped(self, lineage: int, seq: int) -> bool:
-        """Return whether this run began by passing over `seq`. A peer knows such a number only after a rollback."""
-        origin, head, first = self._skipped
-        return lineage == origin[1] and head < seq < first
-
-    def is_reserved(self, entry: Entry) -> bool:
-        """Return whether a durable reservation includes the sequence number and timestamp of a local entry.
-
-        If so, neither can be reused after a restart.
-        """
-        reservation = self._durable_reservation
-        return (
-            entry.lineage == reservation.lineage
-            and entry.seq <= reservation.seq
-            and entry.hlc <= reservation.hlc
-        )
-
-    def reserve(self, turn: Turn) -> None:
-        """Stage a new reservation of sequence numbers and timestamps, if half of the last one is used."""
-        reservation, time_ms = self._reserved, self._clock.time.time_ms(turn.now)
-        has_enough_seqs = (
-            reservation.lineage == self.lineage and reservation.seq >= self.next_seq + RESERVED_SEQS // 2
-        )
-        if has_enough_seqs and reservation.hlc >= (time_ms + RESERVED_MS // 2) << COUNTER_BITS:
-            return
-        # Reserve from the current time, not the last timestamp. Otherwise quick restarts would push timestamps so
-        # far into the future that peers defer them.
-        hlc = max((time_ms + RESERVED_MS) << COUNTER_BITS, self._clock.last + RESERVED_SEQS)
-        self._reserved = SeqReservation(self.lineage, self.next_seq + RESERVED_SEQS, hlc)
-        self._commits.of(turn).reserved = self._reserved
-        turn.stage(MetaRow(RESERVED_META_KEY, msgspec.msgpack.encode(self._reserved)))
 
     def record_written(self, pending: PendingCommit, entries: list[Entry]) -> None:
         """Cover this node's new entries, which are numbered consecutively from `next_seq`."""
@@ -266,13 +209,11 @@ class VersionVector:
     # Commits
 
     def on_durable(self, pending: PendingCommit) -> None:
-        """Adopt the coverage and the reservation of a commit that has become durable."""
+        """Adopt the coverage of a commit that has become durable."""
         for origin, coverage in pending.covered.items():
             self.vector[origin] = coverage.head
         self.durable_coverage.update(pending.covered)
-        self._durable_reservation = pending.reserved or self._durable_reservation
 
     def on_commit_failed(self) -> None:
-        """Discard the coverage and the reservation of all commits that were not durable."""
-        self._reserved = self._durable_reservation
+        """Discard the coverage of all commits that were not durable."""
         self.staged_coverage = dict(self.durable_coverage)

@@ -120,9 +120,7 @@ from peernode.protocol.membership.tags import ChangeTags
 from peernode.protocol.membership.voting_status import SetVotingStatus
 from peernode.protocol.outcomes import Written
 from peernode.protocol.replica.messages import Batch, Chunk, DurableAck, Pull
-from peernode.protocol.replica.pending_writes import SeqReservation
 from peernode.protocol.replica.seq_ranges import NO_COVERAGE
-from peernode.protocol.replica.version_vector import RESERVED_META_KEY
 from peernode.protocol.types import LinkId, Payload
 
 from ..sim.cluster.fakes import Authority
@@ -380,7 +378,7 @@ class AnyInput(RuleBasedStateMachine):
         for reply in effects_of(effects, Reply):
             if isinstance(reply.outcome, Written):
                 for entry in reply.outcome.entries:
-                    assert self._is_durable(entry) or (reply.ref == IN_MEMORY and self._is_reserved(entry))
+                    assert self._is_durable(entry) or reply.ref == IN_MEMORY
         durable = self.rig.disk.coverage()
         for _, payload in sent_messages(effects):
             match payload:
@@ -400,10 +398,6 @@ class AnyInput(RuleBasedStateMachine):
         held = self.rig.disk.get(entry.keyspace, entry.key)
         is_held = held is not None and held.version >= entry.version
         return is_covered and (is_held or self.rig.node.components.replica.retractions.earliest_cutoff > 0)
-
-    def _is_reserved(self, entry: Entry) -> bool:
-        block = SeqReservation.decode(self.rig.disk.get_meta(RESERVED_META_KEY))
-        return block.lineage == entry.lineage and block.seq >= entry.seq and block.hlc >= entry.hlc
 
     def _handle(self, event: Input) -> None:
         self._check(self.rig.handle(event))

@@ -123,7 +123,7 @@ class WatchSubscription:
         def on_caught_up(outcome: Outcome) -> None:
             if self._is_closed:
                 return
-            self.needs_resync = not (isinstance(outcome, Done) and self._api.store.queries.can_resume(cursor))
+            self.needs_resync = not isinstance(outcome, Done)
             self.begin(None if self.needs_resync else cursor)
             self.send_changes()
 

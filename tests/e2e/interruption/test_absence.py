@@ -16,6 +16,7 @@ from peernode.store.rollback_detection import counter_files
 from ...soak.store_growth import tombstone_gc_prefix
 from ...soak.voted_purge import cycle
 from ...waiting import wait_until
+from ..harness.daemons import cut
 from ..harness.journal import await_applied
 
 KEPT = 8
@@ -110,3 +111,26 @@ def test_write_survives_a_rollback_while_its_only_holder_is_down(daemons, tmp_pa
         with member.connect() as node:
             wait_until(lambda: node.get("precious"), what="the write to spread")
             assert node.get("precious", after=token).value == b"kept"
+
+
+def test_watcher_drops_a_change_that_a_rollback_has_lost(daemons, tmp_path):
+    """The watcher alone has seen a write. Another node makes it start over, also after later writes of the author."""
+    a, b = daemons.start("ab", may_be_cut=True)
+    with a.connect() as node:
+        node.put("early", "v", acks=1)
+        cut(b, a)
+        take_snapshot(a, tmp_path / "snapshot")
+        node.put("lost", "v")
+        with node.watch() as changes:
+            token = changes.initial()[-1].token
+    a.kill()
+    roll_back(a.directory, tmp_path / "snapshot")
+    wait_until(lambda: b.state_of("a") != "alive", what="the end of the link")
+    cut(b)
+    a.start()
+    daemons.await_links()
+    with a.connect() as node:
+        for key in ("later", "latest"):
+            node.put(key, "v", acks=1)
+    with b.connect() as node, node.watch(resume=token) as changes:
+        assert next(iter(changes)).type == "resync"

@@ -22,8 +22,6 @@ from math import inf
 from pathlib import Path
 from random import Random
 
-from peernode.protocol.limits import RESERVED_MS
-
 from ...waiting import wait_until
 from ..harness.daemons import Daemons, cut, daemons_in
 from ..harness.patched_daemon import patched
@@ -166,8 +164,6 @@ class Cluster:
         self.nodes = [daemons(name) for name in "abc"]
         self.ports = [free_port() for _ in self.nodes]
         self._addresses = [f"127.0.0.1:{free_port()}" for _ in self.nodes]
-        self._ahead_until_s = 0.0
-        """After a crash, timestamps can be ahead of the host's clock until this time."""
         for number, node in enumerate(self.nodes):
             node.faults.write_text("{}")
             self.start(number)
@@ -198,7 +194,6 @@ class Cluster:
             if killed_at % 2:
                 redis.answer()
             self.nodes[number].kill()
-        self._ahead_until_s = time.time() + RESERVED_MS / 1000
         self.start(number)
         with RespClient(self.ports[number]) as redis:
             for step in steps[killed_at + IN_FLIGHT :]:
@@ -207,7 +202,7 @@ class Cluster:
     def _run(self, redis: RespClient, step: Step) -> None:
         step.earliest_s = time.time()
         record(step, redis.ask(*step.requests))
-        step.latest_s = max(time.time(), self._ahead_until_s) + TICK_S
+        step.latest_s = time.time() + TICK_S
 
     def settle(self) -> State:
         """Heal the partition, wait for replication and for all short TTLs, and return what all nodes hold."""

@@ -8,13 +8,14 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Callable
 from itertools import count
+from random import Random
 from typing import Any
 
 from peernode.protocol.core.effects import Disconnect, Effect, Reply, Send
 from peernode.protocol.core.rows import Entry, HeadRow
 from peernode.protocol.inputs import Input, LinkDown, LinkUp, Received, Start, Tick
 from peernode.protocol.keyspaces.definitions import define
-from peernode.protocol.recovery.write_gate import RunIdentity
+from peernode.protocol.recovery.write_gate import RunIdentity, next_identity
 from peernode.protocol.replica.entry import WireEntry
 from peernode.protocol.replica.messages import Batch, Chunk
 from peernode.protocol.types import LinkId, NodeId
@@ -57,15 +58,26 @@ class ChurnCluster:
         self._ids, self._visitors = count(1), count()
         self._pending: deque[tuple[Rig, Input]] = deque()
 
-    def start(self, name: str, disk: Disk | None = None, **config: Any) -> Rig:
+    def start(
+        self, name: str, disk: Disk | None = None, identity: RunIdentity | None = None, **config: Any
+    ) -> Rig:
         """Start a node and link it to every running node."""
-        rig = Rig(name, disk, identity=RunIdentity(int(self.now_s * 1000), 0, 1, store_id(name)), **config)
+        identity = identity or RunIdentity(int(self.now_s * 1000), 0, 1, store_id(name))
+        rig = Rig(name, disk, identity=identity, **config)
         rig.now_s, others = self.now_s, list(self.rigs.values())
         self.rigs[name] = rig
         self.handle(rig, Start(tuple(f"{other.name}:1" for other in others if disk is None)))
         for other in others:
             self.link(rig, other)
         return rig
+
+    def restart(self, rig: Rig) -> Rig:
+        """Stop a node, and start it again as a daemon does."""
+        self.isolate(rig)
+        del self.rigs[rig.name]
+        identity, rows = next_identity(rig.disk, rig.now.wall_ms, Random(self.now_s))
+        rig.disk.apply(rows)
+        return self.start(rig.name, rig.disk, identity)
 
     def link(self, one: Rig, other: Rig) -> None:
         mine, theirs = LinkId(next(self._ids)), LinkId(next(self._ids))

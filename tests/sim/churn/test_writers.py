@@ -147,3 +147,20 @@ def test_new_writer_is_rejected_at_the_limit_of_known_origins(monkeypatch: pytes
     b = cluster.start("b")
     monkeypatch.setattr(vector_compaction, "ORIGINS_KNOWN_MAX", 100)
     assert (put(cluster, b), type(put(cluster, a))) == (vector_compaction.TOO_MANY_ORIGINS, Written)
+
+
+@pytest.mark.parametrize("days", [10, pytest.param(365, marks=pytest.mark.long)])
+def test_tokens_stay_short_under_daily_restarts(days: int) -> None:
+    """Each of three nodes restarts and writes every day, and so adds a lineage. Checkpoints keep up with that."""
+    cluster, longest = ChurnCluster(), 0
+    rigs = [cluster.start(name) for name in "abc"]
+    for _ in range(days):
+        for index, rig in enumerate(rigs):
+            rigs[index] = cluster.restart(rig)
+            assert isinstance(put(cluster, rigs[index]), Written)
+        cluster.advance(10)
+        longest = max(longest, *(len(it.node.queries.root_store.token_heads) for it in rigs))
+    origins = len(rigs[0].node.components.replica.versions.vector)
+    print(f"{origins} origins, at most {longest} heads in a token, {len(rigs[0].disk.entries)} rows")
+    assert origins >= 3 * days
+    assert longest <= 16

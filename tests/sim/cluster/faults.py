@@ -9,7 +9,6 @@ from msgspec.structs import replace
 
 from peernode.protocol.keyspaces.definitions import SYSTEM_KEYSPACE
 from peernode.protocol.membership.membership import MEMBER_RECORD
-from peernode.protocol.replica.version_vector import LINEAGE_META_KEY
 from peernode.protocol.types import LinkId
 
 from .hosts import Host, Pipe
@@ -102,19 +101,11 @@ def jump_clock(swarm: Swarm) -> None:
 
 
 def restore_disk(swarm: Swarm) -> None:
-    """Roll a random host's disk back to its previous backup, and take the next backup just before that.
-
-    Two kinds of backup are not restored. One dates from before the node knew any member: by design, such a node
-    does not wait for a peer to confirm its sequence numbers. The other holds the state that the last restore
-    discarded, if its sequence numbers were reused because no peer had seen them (see recovery/write_gate.py).
-    """
+    """Roll a random host's disk back to its previous backup, and take the next backup just before that."""
     host = random_host(swarm)
     old, host.backup = host.backup, host.disk.copy()
-    lineage, left_behind = host.disk.get_meta(LINEAGE_META_KEY) or b"", host.discarded_lineage
-    host.discarded_lineage = b""
-    if old is None or host.node is None or not old.records(MEMBER_RECORD) or lineage == left_behind:
-        return
-    host.discarded_lineage = lineage
+    if old is None or host.node is None or not old.records(MEMBER_RECORD):
+        return  # a node that knows no member would found a cluster of its own
     swarm.crash(host)
     swarm.trace("restore", host.name)
     swarm.stats["restores"] += 1

@@ -18,7 +18,6 @@ from itertools import count
 from random import Random
 
 from peernode.protocol.inputs import Increment, WriteKeys
-from peernode.protocol.limits import RESERVED_MS
 
 from .checks import Violation, require
 from .fakes import Disk
@@ -137,7 +136,7 @@ class RejoinSwarm(ScriptedCluster):
             self.stats["restores"] += 1
             self._history.disk_lost(host.name, since_s)
             self.restore(host, disk)
-        self.advance(RESERVED_MS / 1000)  # until then a restarted node's timestamps are ahead of its clock
+        self.advance(4.0)
         self._back_up()
 
     # Clients

@@ -15,10 +15,12 @@ from peernode.protocol.core.rows import Entry
 from peernode.protocol.core.turn import Turn
 from peernode.protocol.inputs import Delete, Increment, LinkDown, Put, Touch
 from peernode.protocol.keyspaces.definitions import DEFAULT_KEYSPACE, define
+from peernode.protocol.recovery import write_gate
 from peernode.protocol.replica.entry import to_rows
 from peernode.protocol.replica.messages import Batch
 from peernode.protocol.replica.uncovered_writes import UncoveredWrites
 
+from ..mutation import wrap
 from .checks import require
 from .fakes import Disk, FakeKeys
 from .hosts import Host
@@ -212,10 +214,18 @@ class ScriptedCluster(GcSwarm):
             self._run_until(self._heap[0][0])
 
 
-def overlook_absent_peers(host: Host) -> None:
-    """Let a node that has just started keep its lineage on one peer's word, as if it knew of no other member."""
-    components = host.node.components
-    components.write_gate._reported_peers |= components.write_gate._cluster.remaining_peers()
+def keep_lineages(patch: MonkeyPatch) -> None:
+    """Let a node continue the lineage of its last run."""
+    wrap(
+        patch, write_gate, "fresh_lineage", lambda original, run, rng, last: last or original(run, rng, last)
+    )
+
+
+def resume_snapshot(swarm, host) -> None:
+    """Start a node under the lineage that its disk has, as when a snapshot includes the running process."""
+    with MonkeyPatch.context() as patch:
+        keep_lineages(patch)
+        swarm.boot(host)
 
 
 def pull_session(host: Host) -> PullSession | None:

@@ -49,7 +49,6 @@ def test_lost_store_is_no_source() -> None:
     swarm.crash(founder)
     founder.disk = Disk()
     swarm.checks.restored(founder)
-    swarm.watchers.on_disk_rollback(founder)
     swarm.clear_faults()
     swarm.advance(10)
     assert founder.pipes

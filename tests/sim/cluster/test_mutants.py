@@ -19,7 +19,6 @@ from peernode.protocol.membership.table import MemberState
 from peernode.protocol.membership.topology.dialer import Dialer
 from peernode.protocol.node import Node
 from peernode.protocol.recovery.clock_repair import ClockRepair
-from peernode.protocol.recovery.write_gate import WriteGate
 from peernode.protocol.replica.replica import Replica
 from peernode.protocol.replica.seq_ranges import Coverage
 from peernode.protocol.replica.version_vector import VersionVector
@@ -29,6 +28,7 @@ from .checks import require
 from .fast_clocks import FastClocks
 from .hosts import Plan, wrong_clock_plan
 from .mutation import random_faults
+from .scripted import keep_lineages
 from .simulation import Swarm
 from .tombstone_runs import without_faults
 
@@ -247,7 +247,7 @@ def holds_no_time(patch):
 @caught_by(random_faults(restore_plan), "S1")
 def rollback_keeps_lineage(patch):
     """A node continues its sequence numbers even if its data directory may have been rolled back."""
-    patch.setattr(WriteGate, "_start_new_lineage", noop)
+    keep_lineages(patch)
 
 
 @caught_by(random_faults(corruption_plan), "S5")

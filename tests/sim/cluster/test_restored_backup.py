@@ -9,7 +9,7 @@ from peernode.protocol.recovery.write_gate import STORE_ID_META_KEY
 
 from .hosts import Host, Plan
 from .scenarios.membership import start_cluster
-from .scripted import overlook_absent_peers
+from .scripted import resume_snapshot
 from .simulation import Swarm
 
 
@@ -36,10 +36,9 @@ def test_writes_before_and_after_a_restore_reach_all_nodes(
 ) -> None:
     """No write is lost when a node is restored while its only peer is too stale to detect the rollback.
 
-    The node reuses no sequence number that the third node holds, unless it overlooks that member. A rollback of the
-    whole disk is detected when the third node returns. That node knows higher sequence numbers or, if equally many
-    were reused, holds different entries under them. If the backup has a reservation for writes that are acknowledged
-    from memory, it knows numbers that were skipped.
+    The node reuses no sequence number that the third node holds, unless the snapshot includes its process. A
+    rollback of the whole disk is detected when the third node returns. That node knows higher sequence numbers or, if
+    equally many were reused, holds different entries under them.
     """
     swarm = Swarm(1, Plan(nodes=3))
     n1, n2, n3 = swarm.hosts.values()
@@ -54,10 +53,8 @@ def test_writes_before_and_after_a_restore_reach_all_nodes(
     swarm.crash(n3)
     n1.disk, n1.data_dir_id = backup, place
     swarm.checks.restored(n1, reuses=reuses)
-    for host in (n2, n1):
-        swarm.boot(host)
-    if reuses:
-        overlook_absent_peers(n1)
+    swarm.boot(n2)
+    (resume_snapshot if reuses else Swarm.boot)(swarm, n1)
     swarm.advance(3.0)
     write(swarm, n1, "late", late)
     swarm.boot(n3)

@@ -12,9 +12,9 @@ from peernode.protocol.kv.reads import KeyReader
 from peernode.protocol.membership.cluster_view import ClusterView
 from peernode.protocol.recovery.write_gate import WriteGate
 
+from ..cluster.scripted import keep_lineages
 from ..mutation import caught_by, during, mutants_of, noop
 from . import commit_tokens as scenarios
-from .commit_tokens import Bank, scenario
 
 
 @pytest.mark.long(except_for=["power_cut", "full_disk", "crash_of_the_only_node"])
@@ -30,22 +30,6 @@ def test_token_of_a_commit_reads_nothing_older_with_other_timings(seed: int) -> 
     """The scenarios do not depend on the delays of one seed."""
     for run in scenarios.SCENARIOS:
         run(2 + seed)
-
-
-def test_planned_stop_keeps_the_lineage() -> None:
-    """Only a crash adds a writer to the version vectors."""
-
-    @scenario
-    async def stop_and_start(bank: Bank) -> None:
-        (host,) = await bank.start(1)
-        origin, token = host.runtime.core.origin, await bank.put(host, b"new")
-        await host.stop()
-        await host.start()
-        await bank.write_other_keys(host)
-        await bank.check(token)
-        assert host.runtime.core.origin == origin
-
-    stop_and_start()
 
 
 @caught_by(scenarios.power_cut, "T1")
@@ -64,7 +48,7 @@ def keeps_lineage_after_failed_commit(patch):
 @caught_by(scenarios.crash_of_the_coordinator, "T1")
 def keeps_lineage_after_crash(patch):
     """Later writes take the sequence numbers that a crash has lost."""
-    patch.setattr(WriteGate, "_may_have_lost_commits", False)
+    keep_lineages(patch)
 
 
 @caught_by(scenarios.crash_of_the_coordinator, "T1")

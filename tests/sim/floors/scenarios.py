@@ -15,7 +15,6 @@ from peernode.protocol.features.primaries.unicast import Unicast
 from peernode.protocol.inputs import Delete, Put, SetVoters
 
 from ..cluster.checks import require
-from ..cluster.scripted import overlook_absent_peers
 from .simulation import FloorSwarm
 
 
@@ -206,7 +205,6 @@ def floor_rises_during_a_sync():
     sender._withholds = lambda link: link in sender._sessions and swarm.now <= resumes_s
     swarm.block((other.name, stale.name), (stale.name, other.name))
     swarm.boot(stale)
-    overlook_absent_peers(stale)
     stale.node.components.sync_receiver._scheduler.timeouts.deadline_s = lambda _: inf
     swarm.advance(4.0)
     swarm.settle()

@@ -5,7 +5,6 @@ from unittest.mock import ANY
 import pytest
 from msgspec.structs import replace
 
-from peernode.protocol import wiring
 from peernode.protocol.antientropy.pre_horizon import PreHorizonEntries
 from peernode.protocol.clock import ClusterTime
 from peernode.protocol.collections.urgent_header_repair import SupersededHeaders
@@ -21,6 +20,7 @@ from peernode.protocol.features.leaves.member.subscriptions import Subscriptions
 from peernode.protocol.features.leaves.ranges import Ranges
 from peernode.protocol.recovery.clock_repair import ClockRepair
 
+from ..cluster.scripted import keep_lineages
 from ..mutation import caught_by, during, mutants_of, noop, wrap
 from . import clock_scripts, hub_scripts, scripts
 from .runs import play
@@ -133,7 +133,7 @@ def receipt_skips(patch):
 @caught_by(scripts.restored_leaf, "last write|no rollback")
 def same_lineage(patch):
     "A leaf keeps its lineage at a start."
-    patch.setattr(wiring, "with_new_lineage", lambda identity, *_: identity)
+    keep_lineages(patch)
 
 
 @caught_by(scripts.member_is_behind, "no rollback")

@@ -16,11 +16,10 @@ from peernode.protocol.features.sharding.placement.assignments import Assignment
 from peernode.protocol.features.sharding.placement.initial_replicas import InitialReplicas
 from peernode.protocol.features.sharding.replicas.old_copies import OldCopies
 from peernode.protocol.features.sharding.replicas.shard_map import ShardMap
-from peernode.protocol.membership.cluster_view import ClusterView
 from peernode.protocol.recovery.seq_reuse import SeqReuseRepair
 from peernode.protocol.replica.lost_keys import LostKeys
 
-from ..mutation import caught_by, despite, noop, wrap
+from ..mutation import caught_by, wrap
 from . import claim_scenarios as scenarios
 
 # Absent keys, listings and readiness
@@ -177,12 +176,7 @@ def only_own_shards_compared(patch):
     )
 
 
-def keeps_lineages(patch):
-    """A node keeps its lineage although all peers have restarted too, as in version 0.4."""
-    patch.setattr(ClusterView, "has_restarted", noop)
-
-
-@caught_by(despite(keeps_lineages, scenarios.start_from_old_copy), "withheld")
+@caught_by(scenarios.resumed_from_a_snapshot, "withheld")
 def lowered_head_stays(patch):
     """A node that has pulled with a lowered head does not tell its peer the real one afterwards."""
     patch.setattr(

@@ -9,6 +9,7 @@ from peernode.protocol.replica.messages import Batch, Chunk
 from peernode.protocol.types import FullKey
 
 from ..cluster.checks import require
+from ..cluster.scripted import resume_snapshot
 from .claim_cluster import ClaimCluster
 from .claims import NEWS_S
 from .network import STEP_S, Machine
@@ -157,7 +158,12 @@ def write_at_lost_primary() -> None:
     cluster.settle_claims()
 
 
-def start_from_old_copy() -> None:
+def resumed_from_a_snapshot() -> None:
+    """The same as `start_from_old_copy`, but the copy includes the running process, which keeps its lineage."""
+    start_from_old_copy(resume_snapshot)
+
+
+def start_from_old_copy(start=lambda cluster, machine: cluster.boot(machine)) -> None:
     """A node starts from a copy and writes. A peer proves the rollback once no heartbeat repeats that head."""
     cluster, a, b, c = started("abc", 2)
     backup = c.disk.copy()
@@ -166,7 +172,7 @@ def start_from_old_copy() -> None:
     cluster.crash(a)
     cluster.restore(c, backup)
     cluster.boot(b)
-    cluster.boot(c)
+    start(cluster, c)
     cluster.advance(3)
     write(cluster, c, ROOT, ROOT)
     cluster.advance(NEWS_S)

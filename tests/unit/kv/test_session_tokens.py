@@ -33,7 +33,7 @@ def put(rig: Rig, *, in_memory: bool) -> bool:
 
 
 def writer() -> Rig:
-    """Return a node that has reserved sequence numbers, so it can acknowledge writes before they are durable."""
+    """Return a node that has one durable write."""
     rig = Rig("a").start()
     put(rig, in_memory=True)
     rig.commit()
@@ -54,8 +54,8 @@ def test_token_includes_writes_acknowledged_before_durable() -> None:
     assert (put(rig, in_memory=True), token_heads(rig)) == (True, [(a, 1, 3)])
 
 
-def test_token_excludes_skipped_seqs() -> None:
-    """A restart skips reserved sequence numbers. A token that included them would block readers forever."""
+def test_token_after_a_restart_names_only_stored_writes() -> None:
+    """A token that included numbers which were never stored would block readers forever."""
     restarted = Rig("a", disk=writer().disk, run=2).start()
     assert token_heads(restarted) == [(restarted.keys.node_id, 1, 1)]
     assert outcomes(restarted.handle(WaitForHeads(None, token(restarted)))) == [Done()]

@@ -4,10 +4,11 @@ from __future__ import annotations
 
 import pytest
 
+from peernode.protocol.core.disk import DiskState
 from peernode.protocol.core.effects import Reply, Send, Stage
 from peernode.protocol.core.rows import Entry
 from peernode.protocol.errors import RequestError
-from peernode.protocol.inputs import Delete, Put, PutMany
+from peernode.protocol.inputs import Delete, DiskChecked, Put, PutMany
 from peernode.protocol.keyspaces.definitions import SYSTEM_KEYSPACE, define, implicit_name_key
 from peernode.protocol.limits import (
     KEY_BYTES_MAX,
@@ -219,18 +220,28 @@ def test_batch_completes_when_its_last_entry_is_acknowledged() -> None:
 
 
 def test_in_memory_write_completes_before_durable() -> None:
-    """An early response needs a durable reservation of sequence numbers and timestamps.
-
-    The first in-memory write waits for that reservation.
-    """
+    """The response precedes the commit, and no peer gets the write before it."""
     rig = linked(B)
-    assert outcomes(rig.handle(put(b"1", in_memory=True))) == []
-    assert [reply.ref for reply in effects_of(rig.commit(), Reply)] == [b"1"]
-
     effects = rig.handle(put(b"2", in_memory=True))
     assert [type(effect) for effect in effects] == [Reply, Stage]
     assert effects_of(effects, Send) == []
     assert outcomes(rig.commit()) == []
+
+
+def test_in_memory_writes_wait_for_a_disk_that_falls_behind(monkeypatch) -> None:
+    """Beyond `UNSYNCED_WRITES_MAX`, the response follows the commit."""
+    monkeypatch.setattr("peernode.protocol.kv.writes.UNSYNCED_WRITES_MAX", 2)
+    rig = linked(B)
+    assert [len(outcomes(rig.handle(put(b"%d" % it, in_memory=True)))) for it in range(3)] == [1, 1, 0]
+    assert [reply.ref for reply in effects_of(rig.commit(), Reply)] == [b"2"]
+
+
+@pytest.mark.parametrize("state", [DiskState(commit_error="I/O error"), DiskState(is_stuck=True)])
+def test_in_memory_write_waits_for_a_failing_disk(state: DiskState) -> None:
+    """A write is not acknowledged from memory while it is unlikely to become durable."""
+    rig = linked(B)
+    rig.handle(DiskChecked(state))
+    assert not any(isinstance(it, Written) for it in outcomes(rig.handle(put(b"1", in_memory=True))))
 
 
 def test_in_memory_write_with_acks_waits_for_peers() -> None:

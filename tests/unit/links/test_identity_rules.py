@@ -20,7 +20,7 @@ from peernode.protocol.wire.frames import HEADER
 
 from ...sim.cluster.fakes import Disk
 from ..fixtures.node import EPOCH_MS, Peer, dialled, effects_of, sent_messages
-from .runs import LINEAGE, RUN, linked, meta_row, start_run
+from .runs import RUN, linked, meta_row, start_run
 
 B, C = Peer("b", run=2_000), Peer("c")
 OLD_B = Peer("b", run=1_000)
@@ -46,16 +46,20 @@ def staged_meta(effects: list[Effect]) -> dict[str, int]:
 
 
 def test_run_ids_increase_despite_wrong_clock() -> None:
-    """A run id is the start time, or above the previous id if the clock is behind. The lineage is unchanged."""
+    """A run id is the start time, or above the previous id if the clock is behind. Each run has a higher lineage."""
     disk = Disk()
     first = start_run(disk, EPOCH_MS)
     store = first.store_id
-    assert first == RunIdentity(EPOCH_MS, 0, EPOCH_MS, store)
-    assert start_run(disk, EPOCH_MS + 7) == RunIdentity(
-        EPOCH_MS + 7, EPOCH_MS, EPOCH_MS, store, follows_crash=True
+    assert first == RunIdentity(EPOCH_MS, 0, first.lineage, store)
+    second = start_run(disk, EPOCH_MS + 7)
+    assert second == RunIdentity(
+        EPOCH_MS + 7, EPOCH_MS, second.lineage, store, previous_lineage=first.lineage
     )
     later = start_run(disk, 1)
-    assert later == RunIdentity(later.run, EPOCH_MS + 7, EPOCH_MS, store, follows_crash=True)
+    assert later == RunIdentity(
+        later.run, EPOCH_MS + 7, later.lineage, store, previous_lineage=second.lineage
+    )
+    assert first.lineage < second.lineage < later.lineage
     assert later.run > EPOCH_MS + 7
 
 
@@ -159,13 +163,14 @@ def test_node_starts_new_lineage_on_seeing_its_own_newer_run() -> None:
     """
     rig = linked(B)
     rig.handle(Put(None, "default", b"k", b"v"))
+    first = rig.node.origin[1]
     rig.receive(B, LATER.signed_record())
     rig.commit()
-    identity = start_run(rig.disk, 1)
-    assert identity.lineage != LINEAGE
-    assert rig.disk.coverage()[rig.keys.node_id, identity.lineage].head == 1
+    lineage = start_run(rig.disk, 1).previous_lineage
+    assert lineage > first
+    assert rig.disk.coverage()[rig.keys.node_id, lineage].head == 1
     entry = rig.node.queries.root_store.get("default", b"k", rig.now)
-    assert isinstance(entry, Entry) and entry.lineage == identity.lineage
+    assert isinstance(entry, Entry) and entry.lineage == lineage
 
 
 def test_node_does_not_restart_if_newer_run_cannot_be_stored() -> None:

@@ -49,7 +49,9 @@ def restarted(*peers: Peer, stored: tuple[RecordRow, ...] = ()) -> Rig:
     """Return a restarted node that is linked to `peers` and also has the records `stored` on its disk."""
     disk = disk_of_last_run(*peers)
     disk.apply(stored)
-    rig = Rig(disk=disk, identity=RunIdentity(THIS_RUN, LAST_RUN, LINEAGE, STORE)).start()
+    rig = Rig(
+        disk=disk, identity=RunIdentity(THIS_RUN, LAST_RUN, LINEAGE + 1, STORE, previous_lineage=LINEAGE)
+    ).start()
     for peer in peers:
         rig.link(peer)
     return rig
@@ -211,7 +213,7 @@ CONTRADICTIONS: dict[str, Callable[[Rig], list[Effect]]] = {
 
 @pytest.mark.parametrize("case", CONTRADICTIONS)
 def test_stale_copy_gets_new_store_id(case: str) -> None:
-    """The new store id is committed together with the new lineage, and only then announced and confirmed."""
+    """The new store id is committed, and only then announced and confirmed."""
     rig = restarted(B, C)
     rig.commit()
     assert announced_store_ids(CONTRADICTIONS[case](rig)) == []
@@ -219,7 +221,6 @@ def test_stale_copy_gets_new_store_id(case: str) -> None:
     assert (store_id != STORE, rig.node.components.write_gate.is_confirmed) == (True, False)
     assert announced_store_ids(rig.commit()) == [store_id]
     assert rig.disk.get_meta(STORE_ID_META_KEY) == store_id
-    assert rig.disk.get_meta(LINEAGE_META_KEY) == rig.node.origin[1].to_bytes(8, "big")
     assert rig.node.components.write_gate.is_confirmed
 
 

@@ -5,35 +5,32 @@ from __future__ import annotations
 from collections.abc import Callable
 from random import Random
 
-import msgspec
 import pytest
+from msgspec.structs import replace
 
 from peernode.protocol.clock_ranks import Rank
 from peernode.protocol.core.effects import Effect, Reply, Stage
-from peernode.protocol.core.rows import Entry, MetaRow
+from peernode.protocol.core.rows import Entry
 from peernode.protocol.errors import RequestError
 from peernode.protocol.inputs import Delete, Put, PutMany
 from peernode.protocol.limits import WRITES_WAITING_MAX
 from peernode.protocol.outcomes import Written
 from peernode.protocol.recovery.write_gate import (
-    LAST_REPORTS_S,
-    FormerIdentity,
     RunIdentity,
     fresh_lineage,
     next_identity,
 )
 from peernode.protocol.replica.messages import DurableAck, Pull
-from peernode.protocol.replica.pending_writes import SeqReservation
-from peernode.protocol.replica.version_vector import RESERVED_META_KEY
 from peernode.protocol.wire.fields import Head
 
 from ...sim.cluster.fakes import Disk
-from ..fixtures.node import Peer, Rig, effects_of, heartbeat, outcomes, payloads
+from ..fixtures.node import EPOCH_MS, Peer, Rig, effects_of, heartbeat, outcomes, payloads
 
 B, C, D = Peer("b"), Peer("c"), Peer("d")
 LAST_RUN, THIS_RUN = 100, 200
 """The ids of the node's previous run and of its current run."""
-LINEAGE, STORE = 1, b"the store of old"
+LINEAGE, THIS_LINEAGE, STORE = 1, 5, b"the store of old"
+THIS_IDENTITY = RunIdentity(THIS_RUN, LAST_RUN, THIS_LINEAGE, STORE, previous_lineage=LINEAGE)
 
 
 def disk_of_last_run(*peers: Peer) -> Disk:
@@ -48,7 +45,7 @@ def disk_of_last_run(*peers: Peer) -> Disk:
 
 def restarted(*peers: Peer) -> Rig:
     """Return a restarted node that is linked to `peers` and has one queued write."""
-    rig = Rig(disk=disk_of_last_run(*peers), identity=RunIdentity(THIS_RUN, LAST_RUN, LINEAGE, STORE)).start()
+    rig = Rig(disk=disk_of_last_run(*peers), identity=THIS_IDENTITY).start()
     for peer in peers:
         rig.link(peer)
     assert written(rig.handle(put())) == []
@@ -75,32 +72,17 @@ def dots(effects: list[Effect]) -> list[tuple[int, int]]:
 # Waiting
 
 
-def test_lineage_ends_with_its_reservation() -> None:
-    """A new lineage was lost with its commit, but its reservation was stored. The old lineage is not continued."""
-    disk = disk_of_last_run(B)
-    disk.apply([MetaRow(RESERVED_META_KEY, msgspec.msgpack.encode(SeqReservation(LINEAGE + 1, 100)))])
-    rig = Rig(disk=disk, identity=RunIdentity(THIS_RUN, LAST_RUN, LINEAGE, STORE)).start()
-    rig.link(B)
-    rig.receive(B, B.envelope(pull()))
-    rig.sample_clock(B)
-    ((lineage, _),) = dots(rig.handle(put()) + rig.wait(0.3))
-    assert lineage > LINEAGE + 1
-
-
 def test_first_write_waits_for_confirmation_and_clock_samples() -> None:
-    """A peer's confirmation and a clock sample, in either order, open the gate permanently.
-
-    Sequence numbers then continue from the previous run.
-    """
+    """A peer's confirmation and a clock sample, in either order, open the gate permanently."""
     rig = restarted(B)
     assert written(rig.receive(B, B.envelope(pull(LAST_RUN, (LINEAGE, 1))))) == []
-    assert dots(rig.sample_clock(B)) == [(LINEAGE, 2)]
+    assert dots(rig.sample_clock(B)) == [(THIS_LINEAGE, 1)]
     rig.drop_link(B)
-    assert dots(rig.handle(put())) == [(LINEAGE, 3)]
+    assert dots(rig.handle(put())) == [(THIS_LINEAGE, 2)]
 
     rig = restarted(B)
     assert written(rig.sample_clock(B)) == []
-    assert dots([*rig.receive(B, B.envelope(pull())), *rig.wait(0.3)]) == [(LINEAGE, 2)]
+    assert dots([*rig.receive(B, B.envelope(pull())), *rig.wait(0.3)]) == [(THIS_LINEAGE, 1)]
 
 
 def test_the_last_clock_is_awaited_briefly() -> None:
@@ -122,28 +104,17 @@ def test_most_clocks_must_be_measured() -> None:
         assert counts == [int(number == enough) for number in range(1, len(peers) + 1)]
 
 
-def test_lineage_is_kept_only_if_every_peer_reports() -> None:
-    """A peer that stays silent may hold later writes. It delays the first write only briefly."""
-    for reporters, is_kept in (((B, C, D), True), ((B, C), False)):
-        rig = restarted(B, C, D)
-        for peer in reporters:
-            rig.receive(peer, peer.envelope(pull()))
-        effects = [*rig.sample_clock(B), *rig.sample_clock(C)]
-        (entry,) = written([*effects, *rig.wait(LAST_REPORTS_S)])
-        assert (entry.lineage == LINEAGE) == is_kept
-
-
 def test_standalone_node_writes_immediately() -> None:
-    """A node without peers writes at once and continues its sequence numbers, whether new or restarted."""
+    """A node without peers writes at once, whether new or restarted."""
     assert dots(Rig().start().handle(put())) == [(LINEAGE, 1)]
-    rig = Rig(disk=disk_of_last_run(), identity=RunIdentity(THIS_RUN, LAST_RUN, LINEAGE, STORE)).start()
-    assert dots(rig.handle(put())) == [(LINEAGE, 2)]
+    rig = Rig(disk=disk_of_last_run(), identity=THIS_IDENTITY).start()
+    assert dots(rig.handle(put())) == [(THIS_LINEAGE, 1)]
 
 
 def test_own_address_as_seed_does_not_delay_writes() -> None:
     """A node does not wait for a seed that is its own address, as happens when all nodes share a seed list."""
-    rig = Rig(disk=disk_of_last_run(), identity=RunIdentity(THIS_RUN, LAST_RUN, LINEAGE, STORE)).start("me:1")
-    assert dots(rig.handle(put())) == [(LINEAGE, 2)]
+    rig = Rig(disk=disk_of_last_run(), identity=THIS_IDENTITY).start("me:1")
+    assert dots(rig.handle(put())) == [(THIS_LINEAGE, 1)]
 
 
 def test_new_store_waits_only_for_clock_samples() -> None:
@@ -154,27 +125,17 @@ def test_new_store_waits_only_for_clock_samples() -> None:
     assert dots(rig.sample_clock(B)) == [(LINEAGE, 1)]
 
 
-def test_gate_opens_with_new_lineage_at_timeout() -> None:
-    """An unconfirmed node starts a new lineage (writer id), which is cheap. Reusing numbers could lose data."""
+def test_gate_opens_at_timeout() -> None:
+    """A node that no peer confirms, or that lacks clock samples, writes after `write_gate_s`."""
     rig = restarted(B)
     timeout_s = rig.node.components.config.write_gate_s
     assert written(rig.wait(timeout_s - 0.01)) == []
     assert rig.node.deadline_s <= rig.now_s + 0.01
-    (entry,) = written(rig.wait(0.01))
-    assert (entry.lineage != LINEAGE, entry.seq) == (True, 1)
-    assert int.from_bytes(rig.disk.get_meta("lineage") or b"", "big") == entry.lineage
-    assert dots(rig.handle(put())) == [(entry.lineage, 2)]
-
-
-def test_confirmed_node_keeps_lineage_at_timeout() -> None:
-    """A confirmed or new node that times out waiting for clock samples continues its sequence numbers."""
-    rig = restarted(B)
-    rig.receive(B, B.envelope(pull()))
-    assert dots(rig.wait(rig.node.components.config.write_gate_s)) == [(LINEAGE, 2)]
+    assert dots(rig.wait(0.01)) == [(THIS_LINEAGE, 1)]
 
     rig = Rig().start("seed:1")
     rig.handle(put())
-    assert dots(rig.wait(rig.node.components.config.write_gate_s)) == [(LINEAGE, 1)]
+    assert dots(rig.wait(timeout_s)) == [(LINEAGE, 1)]
 
 
 # Contradiction
@@ -191,28 +152,15 @@ CONTRADICTIONS: dict[str, Callable[[bytes], Pull | DurableAck]] = {
 
 @pytest.mark.parametrize("case", CONTRADICTIONS)
 @pytest.mark.parametrize("is_late", [False, True])
-def test_peer_with_newer_state_forces_new_lineage(case: str, is_late: bool) -> None:
-    """A node shown to be an old copy starts a new lineage (writer id), even after its first write.
-
-    Its next sequence numbers may already be in use.
-    """
+def test_peer_with_newer_state_proves_a_rollback(case: str, is_late: bool) -> None:
+    """A node that is shown to be an old copy gets a new store id. The writes of its run need no repair."""
     rig = restarted(B)
     if is_late:
-        rig.receive(B, B.envelope(pull()))
-        rig.sample_clock(B)
+        rig.wait(rig.node.components.config.write_gate_s)
         rig.commit()
-        taken = rig.node.components.replica.versions.own_head
-        rig.receive(B, B.envelope(pull(LAST_RUN, (LINEAGE, taken + 1))))
-    else:
-        rig.receive(B, B.envelope(CONTRADICTIONS[case](rig.keys.node_id)), B.envelope(pull()))
-        rig.sample_clock(B)
-    rig.wait(0.3)
-    rig.handle(put(b"next"))
-    rig.commit()
-    entry = rig.node.queries.root_store.get("default", b"next", rig.now)
-    assert isinstance(entry, Entry)
-    assert entry.lineage == rig.node.origin[1] != LINEAGE
-    assert int.from_bytes(rig.disk.get_meta("lineage") or b"", "big") == entry.lineage
+    assert written(rig.receive(B, B.envelope(CONTRADICTIONS[case](rig.keys.node_id)))) == []
+    assert rig.node.components.write_gate.store_id != STORE
+    assert rig.node.origin[1] == THIS_LINEAGE
 
 
 @pytest.mark.parametrize(
@@ -227,7 +175,8 @@ def test_peer_without_newer_state_confirms(word: Pull) -> None:
     """A peer confirms our store if it knows the same state, an older state, or only another of our lineages."""
     rig = restarted(B)
     rig.receive(B, B.envelope(word))
-    assert dots(rig.sample_clock(B)) == [(LINEAGE, 2)]
+    assert rig.node.components.write_gate.store_id == STORE
+    assert dots(rig.sample_clock(B)) == [(THIS_LINEAGE, 1)]
 
 
 @pytest.mark.parametrize("known_run", [0, THIS_RUN])
@@ -236,12 +185,12 @@ def test_a_peer_that_did_not_know_us_before_confirms_nothing(known_run: int) -> 
     rig = restarted(B, C)
     rig.receive(B, B.envelope(pull(known_run)))
     assert dots([*rig.sample_clock(B), *rig.sample_clock(C)]) == []
-    assert dots([*rig.receive(C, C.envelope(pull())), *rig.wait(0.3)]) == [(LINEAGE, 2)]
+    assert dots([*rig.receive(C, C.envelope(pull())), *rig.wait(0.3)]) == [(THIS_LINEAGE, 1)]
 
     rig = restarted(B, C)
     rig.receive(B, B.envelope(pull(known_run)))
-    (entry,) = written(rig.wait(rig.node.components.config.write_gate_s))
-    assert (entry.lineage != LINEAGE, entry.seq) == (True, 1)
+    rig.wait(rig.node.components.config.write_gate_s)
+    assert not rig.node.components.write_gate.is_confirmed
 
 
 @pytest.mark.parametrize("known_run", [0, THIS_RUN])
@@ -250,63 +199,35 @@ def test_node_is_confirmed_if_no_member_knew_it(known_run: int) -> None:
     rig = restarted(B, C)
     rig.receive(B, B.envelope(pull(known_run)))
     rig.receive(C, C.envelope(pull(known_run)))
-    assert dots([*rig.sample_clock(B), *rig.sample_clock(C)]) == [(LINEAGE, 2)]
+    assert dots([*rig.sample_clock(B), *rig.sample_clock(C)]) == [(THIS_LINEAGE, 1)]
     assert rig.node.components.write_gate.is_confirmed
 
 
-def test_new_lineages_do_not_collide() -> None:
-    """Lineages are random, because a directory that is restored twice would repeat a counter's value."""
-    lineages = set()
-    for peer in (B, C, D):
-        rig = restarted(peer)
-        rig.node.components.write_gate._rng.seed(peer.name)
-        (entry,) = written(rig.wait(rig.node.components.config.write_gate_s))
-        lineages.add(entry.lineage)
-    assert len(lineages) == 3
-
-
-def test_copied_data_directory_starts_new_lineage() -> None:
-    """A copied directory starts a new lineage (writer id) even if a peer, which may be stale too, confirms it.
-
-    Later starts in the same location keep that lineage.
-    """
+def test_each_run_has_a_new_lineage() -> None:
+    """Lineages rise and are random, because a directory that is restored twice would repeat a counter's value."""
     disk = disk_of_last_run(B)
-
-    def start(location: bytes) -> tuple[int, int]:
-        identity, rows = next_identity(disk, 1, Random(1), location)
-        disk.apply(rows)
-        rig = Rig(disk=disk, identity=identity).start()
-        rig.link(B)
-        rig.receive(B, B.envelope(pull(identity.previous_run)))
-        rig.handle(put())
-        ((lineage, _),) = dots(rig.sample_clock(B))
-        rig.commit()
-        return identity.lineage, lineage
-
-    first = start(b"here")
-    assert first[0] == first[1] == start(b"here")[1]
-    moved = start(b"there")
-    assert moved[0] == moved[1] != first[1]
-    assert start(b"there") == moved
+    disk.apply(next_identity(disk, EPOCH_MS, Random(0))[1])
+    identities = [next_identity(disk, EPOCH_MS + 1, Random(seed))[0] for seed in range(8)]
+    assert len({identity.lineage for identity in identities}) == 8
+    assert all(identity.lineage > identity.previous_lineage > 0 for identity in identities)
 
 
 def test_rewritten_entry_supersedes_the_original() -> None:
-    """When a copy is proven stale, its writes are reissued with the same timestamps.
+    """When a running node is proven to be rolled back, its writes are reissued with the same timestamps.
 
     The new lineage must therefore be higher, so that they win against the originals on other nodes.
     """
     for seed in range(8):
         lineage = fresh_lineage(THIS_RUN, Random(seed), LINEAGE)
-        identity = RunIdentity(
-            THIS_RUN, LAST_RUN, lineage, b"the store of now", FormerIdentity(STORE, LINEAGE), is_copy=True
-        )
-        rig = Rig(disk=disk_of_last_run(B), identity=identity).start()
+        rig = Rig(disk=disk_of_last_run(B), identity=replace(THIS_IDENTITY, lineage=lineage)).start()
         rig.link(B)
         (first,) = written([*rig.handle(put()), *rig.wait(rig.node.components.config.write_gate_s)])
         rig.commit()
-        (again,) = written(rig.receive(B, B.envelope(pull(LAST_RUN, (LINEAGE, 9)))))
+        (again,) = written(rig.receive(B, B.envelope(pull(LAST_RUN, (lineage, 9)))))
         assert (again.key, again.hlc) == (first.key, first.hlc)
         assert again.version > first.version
+        rig.commit()
+        assert int.from_bytes(rig.disk.get_meta("lineage") or b"", "big") == again.lineage
 
 
 # Queued writes
@@ -357,8 +278,7 @@ def test_a_heartbeat_of_a_peer_may_contradict_too() -> None:
     """The heads in a peer's heartbeat can prove the local store stale, like those in any other message."""
     rig = restarted(B)
     rig.receive(B, B.envelope(heartbeat((rig.keys.node_id, LINEAGE, 2))), B.envelope(pull()))
-    (entry,) = written(rig.sample_clock(B))
-    assert (entry.lineage != LINEAGE, entry.seq) == (True, 1)
+    assert rig.node.components.write_gate.store_id != STORE
 
 
 def test_every_link_reports_the_same_previous_run() -> None:

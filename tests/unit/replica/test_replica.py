@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 import pytest
-from hypothesis import example, given
+from hypothesis import given
 from hypothesis import strategies as st
 
 from peernode.protocol.clock import AHEAD_MAX_MS, COUNTER_BITS
-from peernode.protocol.core.rows import Entry, HeadRow, MetaRow
+from peernode.protocol.core.rows import Entry, HeadRow
 from peernode.protocol.errors import CloseReason, ProtocolViolation, RequestError
 from peernode.protocol.keyspaces.definitions import define, encode
 from peernode.protocol.keyspaces.policies import COORDINATED
@@ -15,14 +15,11 @@ from peernode.protocol.keyspaces.voter_identity import VoterId
 from peernode.protocol.kv.write_validation import check_conditions
 from peernode.protocol.limits import (
     BATCH_BYTES_MAX,
-    RESERVED_SEQS,
     VALUE_BYTES_MAX,
 )
 from peernode.protocol.replica.entry import WireEntry, from_rows, version_text
 from peernode.protocol.replica.messages import Batch
-from peernode.protocol.replica.pending_writes import SeqReservation
 from peernode.protocol.replica.seq_ranges import Coverage
-from peernode.protocol.replica.version_vector import RESERVED_META_KEY
 from peernode.protocol.types import Instant, NodeId
 
 from ...sim.cluster.fakes import Disk
@@ -260,61 +257,6 @@ def test_entries_are_sent_under_the_lineage_they_were_staged_in() -> None:
         (5, 1, 1, b"new"),
     ]
     assert rig.replica.versions.vector == {ME: 1, (ME[0], 5): 1}
-
-
-@example(["early", "commit", "early", "cut", "early"])
-@given(st.lists(st.sampled_from(["early", "durable", "commit", "fail", "cut"]), max_size=30))
-def test_seqs_of_early_acknowledged_writes_are_never_reused(steps: list[str]) -> None:
-    """A restart reuses neither the sequence numbers nor the timestamps of acknowledged writes that it lost.
-
-    It continues after the block that was durably reserved for them.
-    """
-    rig, acknowledged = ReplicaRig(), list[Entry]()
-    for number, step in enumerate(steps):
-        match step:
-            case "early" | "durable":
-                with rig.turn() as turn:
-                    entry = rig.replica.put(turn, (KEYSPACE, b"%d" % number), b"", 0)
-                    is_early = step == "early" and rig.replica.versions.is_reserved(entry)
-                    assert all(entry.seq > other.seq and entry.hlc > other.hlc for other in acknowledged)
-                    acknowledged += [entry] if is_early else []
-                    if step == "early":
-                        rig.replica.versions.reserve(turn)
-            case "commit":
-                rig.commit()
-            case "fail":
-                rig.fail()
-            case "cut":
-                rig = ReplicaRig(ME, rig.disk)
-
-
-def test_a_block_is_reserved_before_it_is_used_and_renewed_before_it_is_empty() -> None:
-    """A write can be acknowledged early only within a durably reserved block of sequence numbers.
-
-    The very first write, and any write beyond the block, waits for the next reservation to commit.
-    """
-    rig = ReplicaRig()
-
-    def write(now: Instant = NOW) -> tuple[bool, bool]:
-        """Write once. Return whether it may be acknowledged early, and whether a reservation was staged."""
-        with rig.turn(now) as turn:
-            is_reserved = rig.replica.versions.is_reserved(rig.replica.put(turn, FULL_KEY, b"", 0))
-            rig.replica.versions.reserve(turn)
-        is_staged = any(isinstance(row, MetaRow) and row.name == RESERVED_META_KEY for row in rig.staged[-1])
-        return is_reserved, is_staged
-
-    assert write() == (False, True)
-    rig.fail()
-    assert [write(), write()] == [(False, True), (False, False)]
-    rig.commit()
-    left = SeqReservation.decode(rig.disk.get_meta(RESERVED_META_KEY)).seq - rig.replica.versions.own_head
-    early, staged = zip(*[write() for _ in range(RESERVED_SEQS + 1)], strict=True)
-    assert early == (True,) * left + (False,) * (RESERVED_SEQS + 1 - left)
-    assert RESERVED_SEQS // 2 - 2 <= staged.index(True) <= RESERVED_SEQS // 2
-
-    rig.commit()
-    assert write() == (True, False)
-    assert write(Instant(60.0, 60_000)) == (False, True)  # the timestamp is beyond the reserved block
 
 
 ORIGIN_LIMIT = 100

@@ -19,11 +19,10 @@ from ....core.turn import Turn
 from ....keyspaces.definitions import COUNTERS_KEYSPACE, MEMBERS_KEYSPACE, SIBLINGS_KEYSPACE
 from ....kv.counters.layout import increment_key
 from ....kv.counters.sums import SEQ_BYTES
-from ....recovery.write_gate import RunIdentity, fresh_lineage
 from ....replica.replica import Replica
 from ....replica.store import Origin, Store
 from ....replica.write_provenance import pack_source
-from ....types import FullKey, NodeId
+from ....types import FullKey
 from ..blobs import without_superseded_blob
 from ..messages import BATCH_BYTES, KEY_ROWS_MAX, PUSH_ROWS, Progress, Push, Row, Upload
 from ..ranges import Ranges, is_local_key
@@ -31,7 +30,7 @@ from ..rows import HIDDEN_KEYSPACES, has_hidden_rows, hidden_prefix, hidden_rows
 from ..validation import latest_timestamp
 
 if TYPE_CHECKING:
-    from random import Random
+    pass
 
 SCANNED_ROWS_MAX = 2048
 """The most rows that one search for unsent rows reads. Most of them may be local ones, which are not uploaded."""
@@ -332,12 +331,3 @@ def _without_last_commit(uploads: list[Upload]) -> list[Upload]:
     A stored row does not record its commit, so rows with the same millisecond count as one commit.
     """
     return uploads[: max((index for index, upload in enumerate(uploads) if not upload.is_joined), default=0)]
-
-
-def with_new_lineage(identity: RunIdentity, node: NodeId, store: Store, rng: Random) -> RunIdentity:
-    """Return `identity` with a new writer id (lineage), which a leaf takes at each start.
-
-    Reusing the id would be unsafe, because a leaf has no peer that could tell it that its disk was rolled back.
-    """
-    last = max((lineage for author, lineage in store.coverage() if author == node), default=0)
-    return replace(identity, lineage=fresh_lineage(identity.run, rng, max(last, identity.lineage)))

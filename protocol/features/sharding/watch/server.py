@@ -194,14 +194,11 @@ class WatchServer:
         self, replica: ShardReplica, poll: WatchPoll, respond: PollResponder, waited: Outcome
     ) -> None:
         assert poll.position is not None
-        required = replica.components.replica.stand_ins.resolve(poll.position.cursor({}).required_heads)
         if replica.state is not ReplicaState.READY:
             respond(NOT_HERE)
         elif isinstance(waited, RequestError) and waited.code != "timeout":
             respond(waited)
-        elif isinstance(waited, RequestError) or replica.components.replica.versions.has_lost_writes(
-            required
-        ):
+        elif isinstance(waited, RequestError):
             respond(PollResult("gap", poll.position))
         else:
             self._open(replica, poll, respond)

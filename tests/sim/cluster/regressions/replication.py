@@ -16,6 +16,7 @@ from ..scenarios.membership import CUT_OFF_S, require_none_declared_dead, start_
 from ..scripted import CALM_S, KEY, KEYSPACE, ScriptedCluster, pull_session
 from ..simulation import Swarm
 from ..tombstone_runs import ignore
+from ..workloads.watchers import RESUME_TIMEOUT_S
 
 
 def written_on_both_sides() -> None:
@@ -77,7 +78,7 @@ def crashed_after_an_ack_from_memory() -> None:
             a, Put(lambda it: acknowledged(it.entry), DEFAULT_KEYSPACE, KEY, b"lost", in_memory=True)
         )
 
-    put_in_memory()  # reserves sequence numbers
+    put_in_memory()
     cluster.advance(1)
     put_in_memory()
     a.staged.clear()
@@ -124,7 +125,7 @@ def watched_across_a_restart() -> None:
 
 
 def watched_across_a_rollback() -> None:
-    """Watchers read a write that no peer has. Their node is rolled back, and skips the write's sequence number."""
+    """Watchers read a write that no peer has. Their node is rolled back, and writes again."""
     swarm = Swarm(0, Plan(nodes=2, faults_s=0))  # the checks of `ScriptedCluster` would excuse the watchers
     start_cluster(swarm)
     a = swarm.hosts["n1"]
@@ -143,7 +144,7 @@ def watched_across_a_rollback() -> None:
     swarm.checks.restored(a)
     swarm.clear_faults()
     put(b"after")
-    swarm.advance(CALM_S)
+    swarm.advance(CALM_S + RESUME_TIMEOUT_S)
     swarm.watchers.at_quiet()
 
 

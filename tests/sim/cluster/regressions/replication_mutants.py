@@ -11,9 +11,9 @@ from peernode.protocol.replica.digest_history import DigestHistory
 from peernode.protocol.replica.replica import Replica
 from peernode.protocol.replica.vector_checkpoints import VectorCheckpoints
 from peernode.protocol.replica.version_vector import VersionVector
-from peernode.protocol.store_queries import StoreQueries
 
 from ...mutation import after_init, caught_by, during, noop, wrap
+from ..scripted import keep_lineages
 from . import replication
 
 
@@ -83,8 +83,8 @@ def catch_up_stops_at_gap(patch):
 
 @caught_by(replication.watched_across_a_rollback, "W1")
 def resumes_after_rollback(patch):
-    """A watcher may resume from a cursor that includes writes lost in a disk rollback."""
-    patch.setattr(StoreQueries, "can_resume", lambda *_: True)
+    """A later write takes the number of one that a watcher has read, and that a disk rollback has lost."""
+    keep_lineages(patch)
 
 
 @caught_by(replication.checkpoint_arrives_first, "S6")

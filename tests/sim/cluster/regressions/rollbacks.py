@@ -12,20 +12,17 @@ from ..scripted import (
     CALM_S,
     KEY,
     ScriptedCluster,
-    overlook_absent_peers,
+    resume_snapshot,
 )
 from ..tombstone_runs import GC_AGE_S, ignore
 from .tombstones import ABSENT, PRESENT, expect
 
 
-def rolled_back_while_the_only_holder_is_down(*, in_memory: bool = False, restarts: bool = False) -> None:
-    """A node is rolled back to before a write that one absent peer holds, and then purges other deletes.
-
-    With `in_memory`, the snapshot has a reservation, so the node would skip the write's number instead of reusing it.
-    """
+def rolled_back_while_the_only_holder_is_down(*, restarts: bool = False) -> None:
+    """A node is rolled back to before a write that one absent peer holds, and then purges other deletes."""
     cluster = ScriptedCluster()
     a, b, c = cluster.nodes
-    cluster.handle(a, Put(ignore, DEFAULT_KEYSPACE, b"early", b"v", in_memory=in_memory))
+    cluster.handle(a, Put(ignore, DEFAULT_KEYSPACE, b"early", b"v"))
     cluster.advance(1)
     snapshot = a.disk.copy()
     cluster.crash(c)
@@ -57,7 +54,7 @@ def rolled_back_while_the_only_holder_is_down(*, in_memory: bool = False, restar
 def cluster_with_reused_seq() -> ScriptedCluster:
     """Return a cluster in which a node reused the sequence number of a delete for another write.
 
-    The node's whole disk is rolled back to before the delete, and the only reachable peer has missed the delete
+    The running node is rolled back to before the delete, and the only reachable peer has missed the delete
     too.
     """
     cluster = ScriptedCluster()
@@ -71,10 +68,8 @@ def cluster_with_reused_seq() -> ScriptedCluster:
     cluster.crash(c)
     c.disk = backup
     cluster.checks.restored(c)
-    cluster.watchers.on_disk_rollback(c)
     cluster.link(c, d)
-    cluster.boot(c)
-    overlook_absent_peers(c)
+    resume_snapshot(cluster, c)
     cluster.until(lambda: c.node.components.write_gate.is_confirmed, 30, "no peer confirms c")
     cluster.isolate(d)
     cluster.put(c, b"new")

@@ -21,13 +21,12 @@ from peernode.protocol.gc.orphan_entry_rewrite import OrphanRewriter
 from peernode.protocol.membership.cluster_view import ClusterView
 from peernode.protocol.membership.node_ephemeral_keys import EphemeralOwners
 from peernode.protocol.recovery.seq_reuse import SeqReuseRepair
-from peernode.protocol.recovery.write_gate import WriteGate
 from peernode.protocol.replica.manifest import ManifestBuilder
 from peernode.protocol.replica.replica import Replica
 from peernode.protocol.replica.snapshot_scan import SnapshotScan
 
 from ...mutation import caught_by, despite, during, noop, wrap
-from ..scripted import KEY, KEYSPACE, forget_uncovered_writes
+from ..scripted import KEY, KEYSPACE, forget_uncovered_writes, keep_lineages
 from ..stand_ins import overriding
 from . import rollbacks, tombstones
 from .write_order_mutants import omits_sources
@@ -285,20 +284,14 @@ def deletes_listed_refresh(patch):
 
 
 @caught_by(rollbacks.rolled_back_while_the_only_holder_is_down, "token")
-@caught_by(partial(rollbacks.rolled_back_while_the_only_holder_is_down, in_memory=True), "token")
 @caught_by(partial(rollbacks.rolled_back_while_the_only_holder_is_down, restarts=True), "token")
-def keeps_lineage_on_one_report(patch):
-    """A restarted node reuses or skips sequence numbers although a peer has not said which ones it holds."""
-    patch.setattr(WriteGate, "_is_lineage_safe", property(lambda gate: gate._is_confirmed))
+@caught_by(rollbacks.both_founders_are_rolled_back, "S1")
+def keeps_lineage(patch):
+    """A restarted node reuses sequence numbers that an absent peer holds."""
+    keep_lineages(patch)
 
 
 @caught_by(rollbacks.rolled_back_while_the_only_holder_is_down, "token")
 def waives_tokens_while_a_member_is_down(patch):
     """The writes that a restarted node lacks count as lost, although an absent member may hold them."""
     during(patch, Readiness, "has_all_of_run", ClusterView, "data_peers", lambda _: [])
-
-
-@caught_by(rollbacks.both_founders_are_rolled_back, "S1")
-def trusts_restarted_peers(patch):
-    """A node keeps its lineage on the word of peers that have all restarted too."""
-    patch.setattr(ClusterView, "has_restarted", noop)

@@ -6,7 +6,6 @@ from typing import TYPE_CHECKING
 
 from peernode.protocol.core.rows import Entry
 from peernode.protocol.keyspaces.definitions import DEFAULT_KEYSPACE
-from peernode.protocol.limits import RESERVED_MS
 
 from .. import faults
 from ..key_history import KeyHistory, Operation
@@ -31,9 +30,7 @@ class SessionClients:
 
     def __init__(self, swarm: Swarm) -> None:
         self._swarm = swarm
-        self.history = KeyHistory(
-            lambda: swarm.now, slack_s=(2 * swarm.plan.max_clock_error_ms + RESERVED_MS) / 1000
-        )
+        self.history = KeyHistory(lambda: swarm.now, slack_s=2 * swarm.plan.max_clock_error_ms / 1000)
 
     def start(self) -> None:
         faults.repeat(self._swarm, INTERVAL_S, self._issue_request)

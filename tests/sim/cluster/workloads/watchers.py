@@ -15,14 +15,9 @@ from typing import TYPE_CHECKING
 from peernode.protocol.collections.layout import is_header
 from peernode.protocol.core.rows import Entry
 from peernode.protocol.expiry_encoding import ephemeral_expiry
-from peernode.protocol.keyspaces.definitions import DEFAULT_KEYSPACE, SYSTEM_KEYSPACE, define
+from peernode.protocol.keyspaces.definitions import DEFAULT_KEYSPACE, define
 from peernode.protocol.kv.counters.layout import with_stored_sum
 from peernode.protocol.kv.watcher import WatchCursor, Watcher
-from peernode.protocol.replica.pending_writes import SeqReservation
-from peernode.protocol.replica.seq_ranges import NO_COVERAGE
-from peernode.protocol.replica.stand_ins import STAND_IN_PREFIX, WRITER_PREFIX_BYTES
-from peernode.protocol.replica.vector_checkpoints import CHECKPOINT_KEY_PREFIX, VectorCheckpoints
-from peernode.protocol.replica.version_vector import RESERVED_META_KEY
 from peernode.protocol.wire.fields import COUNTER_MAX
 
 from ..checks import require
@@ -92,27 +87,7 @@ class Watchers:
             )
 
     def on_disk_rollback(self, host: Host) -> None:
-        """Discard the watch cursors that a silent rollback of the host's disk makes undetectably wrong.
-
-        Writes that only this disk held are lost. The node skips their sequence numbers and can reject cursors that
-        include them, but other nodes cannot. Sequence numbers beyond the backup's reservation are even reused. No
-        node could make the affected watchers resync, so the simulator does it.
-        """
-        checkpoints = VectorCheckpoints({})
-        for other in self._swarm.hosts.values():
-            for entry in other.disk.scan(SYSTEM_KEYSPACE, CHECKPOINT_KEY_PREFIX, None):
-                checkpoints.on_system_entry(entry.key, entry.value, is_durable=False)
-        stand_in_prefix = STAND_IN_PREFIX + host.keys.node_id[:WRITER_PREFIX_BYTES]
-        reserved = SeqReservation.decode(host.disk.get_meta(RESERVED_META_KEY)).seq
-        for client in (*self._fast.values(), *self._slow.values(), self._roaming):
-            for (node, lineage), seq in (
-                () if client.cursor is None else checkpoints.expand(client.cursor.required_heads).items()
-            ):
-                head = host.disk.coverage().get((host.keys.node_id, lineage), NO_COVERAGE).head
-                is_own = node == host.keys.node_id or node.startswith(stand_in_prefix)
-                if is_own and seq > (head if client is self._roaming else reserved):
-                    client.cursor = None
-                    break
+        """Keep all cursors: a watcher must find out by itself that a write which it has read is lost."""
 
     def at_quiet(self) -> None:
         for client in (*self._fast.values(), *self._slow.values(), self._roaming):
@@ -191,8 +166,6 @@ class Watchers:
         ):
             if self._swarm.now - client.since_s < RESUME_TIMEOUT_S:
                 return False
-            cursor = None
-        if cursor is not None and not host.node.queries.root_store.can_resume(cursor):
             cursor = None
         self.resumed += cursor is not None
         self.resynced += cursor is None
