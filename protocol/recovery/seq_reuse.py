@@ -31,7 +31,8 @@ class SeqReuseRepair:
     def __init__(self, replica: Replica, store: Store) -> None:
         self._replica, self._store = replica, store
         self._origin = replica.origin
-        """The origin whose sequence numbers may be reused."""
+        self._start_head = replica.versions.own_head
+        """`_origin` may have reused the sequence numbers after this one."""
         self._start_hlc = int.from_bytes(store.get_meta(HLC_META_KEY) or b"", "big")
         self.refetch_above = 0
         """Entries with later timestamps must be re-fetched from all peers, even if covered. 0 if no sequence number
@@ -42,8 +43,12 @@ class SeqReuseRepair:
 
     def begin(self) -> None:
         """Start the repair of the current lineage, before it is replaced. Any of its numbers may be reused."""
-        if self._replica.versions.next_seq > 1 and not self.refetch_above:
-            self._origin, self.refetch_above = self._replica.origin, self._start_hlc or 1
+        if self.refetch_above:
+            return
+        if self._origin != self._replica.origin:
+            self._origin, self._start_head = self._replica.origin, 0
+        if self._replica.versions.next_seq > self._start_head + 1:
+            self.refetch_above = self._start_hlc or 1
 
     def proves_reuse(self, origin: Origin, entries: list[Entry]) -> bool:
         """Return whether a peer's `entries` include a different write under one of our sequence numbers.
@@ -71,10 +76,10 @@ class SeqReuseRepair:
     def heads_for(self, peer: NodeId, heads: dict[Origin, int]) -> dict[Origin, int]:
         """Return the version vector to send in a pull to `peer`.
 
-        For a peer in `peers_to_resync`, this node's own head in `heads` is lowered to 0.
+        For a peer in `peers_to_resync`, this node's own head in `heads` is lowered to its value at startup.
         """
-        is_lowered = peer in self.peers_to_resync and self._origin in heads
-        return heads | {self._origin: 0} if is_lowered else heads
+        is_lowered = peer in self.peers_to_resync and heads.get(self._origin, 0) > self._start_head
+        return heads | {self._origin: self._start_head} if is_lowered else heads
 
     def on_resynced(self, turn: Turn, peer: NodeId, link: LinkId) -> None:
         """Tell a peer the real head after a pull with a lowered one, which it would otherwise remember for ever."""
@@ -94,14 +99,18 @@ class SeqReuseRepair:
 
         A peer may cover that number without ever having had the original write.
         """
-        if not SourceIndex().unpack(entry.source, (self._origin,)):
+        if all(seq <= self._start_head for _, seq in SourceIndex().unpack(entry.source, (self._origin,))):
             return entry
         return replace(entry, source=pack_source(self._replica.origin, self._replica.versions.next_seq))
 
     def _suspect_entries(self) -> list[Entry]:
         """Return the current entries with possibly reused sequence numbers, in write (timestamp) order."""
-        stored = self._store.by_origin(self._origin, 0, corrupt=[])
+        stored = self._store.by_origin(self._origin, self._start_head, corrupt=[])
         entries = [entry for entry in stored if not self._replica.is_staged((entry.keyspace, entry.key))]
-        entries += [entry for entry in self._replica.staged_entries() if entry.origin == self._origin]
+        entries += [
+            entry
+            for entry in self._replica.staged_entries()
+            if entry.origin == self._origin and entry.seq > self._start_head
+        ]
         valid = [entry for entry in entries if not self._replica.retractions.is_retracted(entry)]
         return sorted(valid, key=lambda entry: (entry.hlc, entry.seq))

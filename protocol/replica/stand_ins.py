@@ -33,8 +33,7 @@ class StandIns:
 
     def __init__(self, versions: VersionVector) -> None:
         self._versions = versions
-        node, lineage = versions.origin
-        self._holder = node + lineage.to_bytes(8, "big")
+        self._holder = versions.origin[0] + versions.store_lineage.to_bytes(8, "big")
         self.unannounced: dict[Origin, set[int] | None] = dict.fromkeys(versions.origins_ahead)
         """For each origin with unannounced entries beyond a gap, their keyspaces, or None if those are unknown."""
         self.is_awaited = False

@@ -21,6 +21,7 @@ from .store import Origin, Store
 from .vector_checkpoints import Vector, VectorCheckpoints, is_checkpoint
 
 LINEAGE_META_KEY = "lineage"
+STORE_LINEAGE_META_KEY = "store_lineage"
 
 
 class VersionVector:
@@ -32,6 +33,8 @@ class VersionVector:
 
     def __init__(self, origin: Origin, store: Store, commits: CommitQueue) -> None:
         self.origin = origin
+        self.store_lineage = int.from_bytes(store.get_meta(STORE_LINEAGE_META_KEY) or b"", "big") or origin[1]
+        """The lineage that identifies this store to peers. Unlike `lineage`, it outlasts a restart."""
         self.durable_coverage = store.coverage()
         self.staged_coverage = dict(self.durable_coverage)
         self.vector = {origin: coverage.head for origin, coverage in self.durable_coverage.items()}
@@ -52,7 +55,7 @@ class VersionVector:
 
     @property
     def lineage(self) -> int:
-        """The lineage (writer id) under which this node writes. It also identifies this store in sync."""
+        """The lineage (writer id) under which this node writes."""
         return self.origin[1]
 
     def begin_lineage(self, turn: Turn, lineage: int) -> None:
