@@ -24,6 +24,7 @@ from ..limits import SNAPSHOT_REPLACED_MAX, SYNC_CHUNK_BYTES_MAX, SYNC_SAME_SEQ_
 from ..types import FullKey, NodeId
 from ..wire.fields import Head
 from .companions import Companions
+from .damaged_rows import read_parked
 from .digests import FIRST_FULL_KEY, bucket_of
 from .entry import row_bytes
 from .held_seqs import HeldSeqs
@@ -69,6 +70,7 @@ class SnapshotScan:
         self._origin_index = 0
         self._after_seq = 0
         self._keys_to_reread: dict[FullKey, None] = dict.fromkeys(staged)
+        self._parked: set[FullKey] = set()
         self._sent_early: set[tuple[int, NodeId, int, int]] = set()
         """The entries that were sent with the rest of their counter, before the scan reached them.
 
@@ -82,6 +84,8 @@ class SnapshotScan:
         """For each origin with corrupt rows, the last sequence number before the first such row."""
         self.manifest: ManifestBuilder | None = None
         """The manifest to send after the rows. None unless the receiver is behind the GC horizon."""
+        self.is_manifest_sent = True
+        """False if `manifest` is read only to check that the disk still has every row."""
         self.held = HeldSeqs()
         """The entries beyond `receiver_heads` that the receiver has."""
         self.has_omitted = False
@@ -98,6 +102,11 @@ class SnapshotScan:
             if self._origin_index < len(self._origins)
             else None
         )
+
+    def add_parked(self, keys: Iterable[FullKey]) -> None:
+        """Also send the entries of these keys that wait beside corrupt rows, which no index lists."""
+        self._parked.update(keys)
+        self._keys_to_reread.update(dict.fromkeys(sorted(self._parked)))
 
     def on_replaced(self, old: Entry, new: Entry) -> None:
         """Record that `new` is about to supersede `old`, so that the scan does not miss the key.
@@ -125,7 +134,7 @@ class SnapshotScan:
             entry.origin, entry.seq
         )
         return (
-            (self.manifest is None or not self._filters.is_below_floor(entry))
+            (self.manifest is None or not self.is_manifest_sent or not self._filters.is_below_floor(entry))
             and self._filters.includes_keyspace(entry.keyspace)
             and (is_unsent or (entry.keyspace, entry.key) in self._keys_to_reread)
         )
@@ -169,11 +178,15 @@ class SnapshotScan:
 
     def _reread_keys(self, store: Store, chunk: ChunkBuilder) -> bool:
         for full_key in list(self._keys_to_reread):
-            entry = store.get(*full_key) if self._filters.includes_keyspace(full_key[0]) else None
+            entry = self._reread(store, full_key) if self._filters.includes_keyspace(full_key[0]) else None
             if entry is not None and not self._add(chunk, entry):
                 return False
             del self._keys_to_reread[full_key]
         return True
+
+    def _reread(self, store: Store, full_key: FullKey) -> Entry | None:
+        parked = read_parked(store, full_key) if full_key in self._parked else None
+        return parked or store.get(*full_key)
 
     def _is_wanted(self, entry: Entry) -> bool:
         is_included = entry.hlc > self._refetch_above and self._filters.includes_keyspace(entry.keyspace)
@@ -233,7 +246,7 @@ class BucketScan:
 
     cut: ClassVar[dict[Origin, int]] = {}
     position = manifest = None
-    is_aborted = has_omitted = False
+    is_aborted = has_omitted = is_manifest_sent = False
     last_intact_seqs: ClassVar[dict[Origin, int]] = {}
 
     def __init__(self, buckets: set[int]) -> None:
