@@ -260,6 +260,14 @@ class EntryMerger:
         """Merge the entries of one origin, and mark the session if any of them has to be deferred."""
         if session.is_repair and self._write_gate.seq_reuse.proves_reuse(origin, entries):
             self._write_gate.on_rollback_detected(turn, session.node)
+        damaged = self._replica.damaged
+        if session.refetch_above and not session.is_repair:  # its sender may lack the write of a corrupt row
+            damaged.note_found()
+            entries = [
+                entry
+                for entry in entries
+                if not (damaged.is_corrupt((entry.keyspace, entry.key)) and damaged.try_park(turn, entry))
+            ]
         if session.sender_is_stale:
             entries = self._pre_horizon.resolve(turn, entries, session.synced_until)
         elif session.refetch_above:
@@ -276,4 +284,6 @@ class EntryMerger:
         if self._replica.set_aside and not self._pre_horizon.resolve_set_aside(turn, session):
             session.has_deferred = True
             self._deferral.await_write_gate(turn)
+        if damaged.parked:
+            damaged.release(turn, {(entry.keyspace, entry.key) for entry in entries})
         session.has_deferred = session.has_deferred or origin in self._replica.future.deferred

@@ -53,6 +53,7 @@ class CompletenessTracker(Component):
         self._behind_s = config.behind_s
         self._store = store
         self._lost = replica.lost_keys
+        self._damaged = replica.damaged
         self._first_sync = first_sync
         self._sync = sync
         self._cluster = cluster
@@ -160,6 +161,9 @@ class CompletenessTracker(Component):
         self._started_s = min(self._started_s, now_s)
         if self._completeness.best_state is Completeness.COPIED:
             self._complete_copy(turn)
+        self._damaged.note_found()
+        if self._damaged.parked and not self._disk.state.unwritable_reason:
+            self._damaged.release(turn)
         if self._lost.keys and now_s >= self._check_lost_at_s:
             self._check_lost_at_s = now_s + LOST_KEYS_CHECK_S
             self._lost.remove_arrived(turn)

@@ -22,6 +22,9 @@ proves nothing: the peer may have replaced it with a refresh that this node rece
 
 Removals reach up to the sender's version vector, or further if the sender has fetched the entries first
 (`received_from_stale`). They affect only the origins in the manifest, and only keyspaces with GC enabled.
+
+A damaged sender may cover a write of which it has no trace. An entry therefore stays if the sender names its key as
+lost, or lists an older write of that key (older_writes.py). Divergence repair then returns the entry to the sender.
 """
 
 from __future__ import annotations
@@ -39,7 +42,7 @@ from ..core.durability_queue import AwaitedCommit
 from ..core.rows import Entry
 from ..core.turn import Turn
 from ..errors import RequestError
-from ..limits import GC_ROWS_MAX, MANIFEST_CHUNK_MAX, SNAPSHOT_REPLACED_MAX, SYNC_SCANNED_MAX
+from ..limits import GC_ROWS_MAX, LOST_KEYS_MAX, MANIFEST_CHUNK_MAX, SNAPSHOT_REPLACED_MAX, SYNC_SCANNED_MAX
 from ..recovery.write_gate import WriteGate
 from ..replica.entry import is_zero_based_counter, outranks
 from ..replica.gc_horizon import is_before_horizon
@@ -50,6 +53,7 @@ from ..replica.replica import Replica
 from ..replica.store import Origin, Store
 from ..replica.vector_checkpoints import Vector
 from ..types import CommitNumber, FullKey
+from .older_writes import OlderWrites
 from .pre_horizon import PreHorizonEntries
 from .pull_session import PullSession
 
@@ -73,6 +77,8 @@ class Reconciliation(msgspec.Struct):
     on_done: Callable[[Turn, int], None]
     origins: list[Origin]
     """The origins that remain to be scanned. The last one has been scanned up to `after_seq`."""
+    lost_keys: frozenset[FullKey]
+    """The keys that the sender could not read."""
     after_seq: int = 0
     unlisted: deque[Dot] = msgspec.field(default_factory=deque)
     removed: int = 0
@@ -81,6 +87,12 @@ class Reconciliation(msgspec.Struct):
 
     None once their removal has begun.
     """
+
+    def omits(self, entry: Entry) -> bool:
+        """Return whether the sender has seen `entry`, and no longer holds it."""
+        is_seen = entry.seq <= self.cut.get(entry.origin, 0)
+        is_lost = (entry.keyspace, entry.key) in self.lost_keys
+        return is_seen and not is_lost and bool(self.manifest.unlisted(entry.origin, [entry.seq]))
 
 
 class Reconciler(Component, MergeObserver):
@@ -102,6 +114,8 @@ class Reconciler(Component, MergeObserver):
         node has held that version.
         """
         self._refresh_count = 0
+        self._older_writes = OlderWrites(replica.keyspaces)
+        replica.observers.add(self._older_writes)
         self._active: Reconciliation | None = None
         self._awaited_commit = AwaitedCommit()
         self._due_s = inf
@@ -161,8 +175,10 @@ class Reconciler(Component, MergeObserver):
         """Start removing the local entries that a complete manifest omits.
 
         Return False if the manifest cannot be applied, because this node may hold entries from before the sender's
-        GC horizon that the sender has not seen.
+        GC horizon that the sender has not seen, or entries that the sender has lost and cannot name.
         """
+        if len(session.lost_keys) >= LOST_KEYS_MAX and self._replica.completeness.filling_error is None:
+            return False
         expand = self._replica.versions.checkpoints.expand
         horizons = {horizon.keyspace: horizon for horizon in end.horizons}
         floors = {floor.keyspace: self._replica.floors.capped(floor) for floor in session.floors}
@@ -188,6 +204,7 @@ class Reconciler(Component, MergeObserver):
             {floor.keyspace: floor for floor in session.floors},
             on_done,
             [origin for origin in manifest.origins if origin in cut],
+            frozenset(session.lost_keys),
         )
         self._schedule_step(turn)
         return True
@@ -266,6 +283,8 @@ class Reconciler(Component, MergeObserver):
                 # Without GC a delete would have arrived as a tombstone, so the sender's disk must have lost the
                 # entry.
                 continue
+            if self._is_lost_at_sender(state, entry):
+                continue
             if replica.keyspaces.has_voters(entry.keyspace) and not self._floor_explains(state, entry):
                 continue
             if state.postponed is not None and replica.horizons.hides_rows(entry):
@@ -277,6 +296,11 @@ class Reconciler(Component, MergeObserver):
                 replica.force_watch_resync(turn, entry.keyspace)
             else:
                 replica.record_purged(turn, entry)
+
+    def _is_lost_at_sender(self, state: Reconciliation, entry: Entry) -> bool:
+        """Return whether damage to the sender's disk, and not a delete, explains why its manifest omits `entry`."""
+        is_named = (entry.keyspace, entry.key) in state.lost_keys
+        return is_named or self._older_writes.is_listed_instead_of(entry, state.manifest)
 
     def _floor_explains(self, state: Reconciliation, entry: Entry) -> bool:
         """Return whether the sender's floor explains why its manifest omits `entry`.
@@ -298,6 +322,7 @@ class Reconciler(Component, MergeObserver):
         self._replica.reject_batches_within({})
         self._replica.observers.discard(self)
         self._refresh_dots, self._refresh_count = {}, 0
+        self._replica.damaged.discard_superseded(turn, state.omits)
         for floor in state.floors.values():
             self._replica.floors.raise_to(turn, floor.keyspace, floor.epoch, floor.timestamp)
         for entry in stale_refreshes:

@@ -16,6 +16,7 @@ from ..expiry_encoding import EARLIEST_HLC
 from ..keepalive_hook import ProgressReporter
 from ..keyspaces.definitions import SIBLINGS_KEYSPACE
 from ..limits import LOOKUP_KEYS_MAX
+from .damaged_rows import DamagedRows
 from .digests import StoreDigests
 from .entry import NEVER_MS, has_purgeable_value, is_inverted, outranks
 from .floors import Floors
@@ -48,6 +49,7 @@ class MergeTarget(Protocol):
     """The parts of a `Replica` that a merge reads and updates."""
 
     commits: CommitQueue
+    damaged: DamagedRows
     digests: StoreDigests
     floors: Floors
     horizons: GcHorizons
@@ -78,6 +80,8 @@ def choose_winners(
         if 0 < entry.expires_ms <= replica.values_purged_ms and has_purgeable_value(entry):
             entry = msgspec.structs.replace(entry, value=None)
         current = staging.by_full_key.get((entry.keyspace, entry.key), found)
+        if current is None and not include_covered and replica.damaged.try_park(turn, entry):
+            continue
         if (
             entry.keyspace == SIBLINGS_KEYSPACE
             and replica.would_resurrect(entry)

@@ -6,7 +6,7 @@ from collections.abc import Iterator
 
 from peernode.protocol.core.rows import Entry
 from peernode.protocol.replica.store import CorruptRow, Origin
-from peernode.protocol.types import FullKey
+from peernode.protocol.types import FullKey, NodeId
 
 from ..cluster.fakes import Disk
 
@@ -51,6 +51,16 @@ class DamagedDisk(Disk):
                 if corrupt is None:
                     raise CorruptRow(entry.key)
                 corrupt.append(entry.key)
+
+    def seqs(self, origin: Origin, after_seq: int, limit: int) -> list[int]:
+        entries = (
+            super().by_origin(origin, after_seq) if self.is_traceable else self.by_origin(origin, after_seq)
+        )
+        return [entry.seq for entry in entries][:limit]
+
+    def version_of(self, keyspace: int, key: bytes) -> tuple[int, NodeId, int, int] | None:
+        is_known = self.is_traceable or (keyspace, key) != self.corrupt_key
+        return super().version_of(keyspace, key) if is_known else None
 
     def has_untraceable_rows(self) -> bool:
         return self.corrupt_key is not None and not self.is_traceable
