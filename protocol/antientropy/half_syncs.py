@@ -10,6 +10,9 @@ when the store has reached the cut with entries from any peers, when the sender 
 or when an operator runs `peernode sync skip`. A mark does not affect the store's `Completeness`, because a peer that
 breaks off its upload must not make this node unfit to serve others.
 
+A counter can be *torn*, and have a wrong sum, until a manifest has removed its outdated rows, or while its rows are
+split over several chunks (see kv/counters/torn.py). A mark keeps that fact after its sender is gone.
+
 A session of one chunk is atomic, and needs no mark.
 """
 
@@ -27,8 +30,9 @@ from ..core.rows import Entry
 from ..core.stored_state import StoredState
 from ..core.turn import Turn
 from ..errors import RequestError
-from ..keyspaces.definitions import INTERNAL_KEYSPACES, MEMBERS_KEYSPACE, SIBLINGS_KEYSPACE
-from ..limits import HALF_SYNCS_MAX
+from ..keyspaces.definitions import COUNTERS_KEYSPACE, INTERNAL_KEYSPACES, MEMBERS_KEYSPACE, SIBLINGS_KEYSPACE
+from ..limits import HALF_SYNCS_MAX, SYNC_CHUNK_BYTES_MAX
+from ..replica.entry import row_bytes
 from ..replica.messages import Chunk, as_heads, as_vector
 from ..replica.replica import Replica
 from ..replica.store import Origin, Store
@@ -45,15 +49,22 @@ class Mark(msgspec.Struct, frozen=True):
 
     `cut` has the heads that the sessions were to reach and that the store lacked. `keyspaces` are the keyspaces that
     they have left half synced. `has_manifest` is whether a session was to end with a manifest.
+    `has_torn_counters` is whether the counters that they have changed may have wrong sums.
     """
 
     cut: list[Head] = []
     keyspaces: frozenset[int] = frozenset()
     has_manifest: bool = False
+    has_torn_counters: bool = False
 
     def joined(self, other: Mark) -> Mark:
         cut = as_heads(as_vector(sorted(self.cut + other.cut)))  # the higher head of an origin comes last
-        return Mark(cut, self.keyspaces | other.keyspaces, self.has_manifest or other.has_manifest)
+        return Mark(
+            cut,
+            self.keyspaces | other.keyspaces,
+            self.has_manifest or other.has_manifest,
+            self.has_torn_counters or other.has_torn_counters,
+        )
 
 
 class Withholding(Protocol):
@@ -128,6 +139,10 @@ class HalfSyncs(Component):
             known = self.marks.get(session.node, Mark()).keyspaces
             if keyspaces - INTERNAL_KEYSPACES - known or (known and chunk.cut is not None):
                 self._add(session.node, session.cut, keyspaces, has_manifest=session.manifest is not None)
+            if _may_tear_counter(session, chunk, merged):
+                self._join(session.node, session.cut, Mark(has_torn_counters=True))
+        if chunk.has_torn_counters and not self._config.is_witness:
+            self._inherit_torn_counters(session, merged)
         self.withhold_versions(session, merged, is_unfinished=is_unfinished)
 
     def withhold_versions(
@@ -196,14 +211,23 @@ class HalfSyncs(Component):
     def _add(
         self, sender: NodeId, cut: Mapping[Origin, int], keyspaces: Iterable[int], *, has_manifest: bool
     ) -> None:
+        self._join(sender, cut, Mark([], frozenset(keyspaces) - INTERNAL_KEYSPACES, has_manifest))
+
+    def _join(self, sender: NodeId, cut: Mapping[Origin, int], mark: Mark) -> None:
         if not (lacking := self._lacking(cut)):
             return
-        mark = Mark(as_heads(lacking), frozenset(keyspaces) - INTERNAL_KEYSPACES, has_manifest)
+        mark = msgspec.structs.replace(mark, cut=as_heads(lacking))
         if sender not in self.marks and len(self.marks) == HALF_SYNCS_MAX:
             mark = mark.joined(self.marks.pop(next(iter(self.marks))))
         self.marks[sender] = mark.joined(self.marks.get(sender, Mark()))
         self._abandoned_s.pop(sender, None)
         self._on_change()
+
+    def _inherit_torn_counters(self, session: PullSession, merged: list[Entry]) -> None:
+        """Await the writers of the counter parts that a peer passes on from an unfinished sync of its own."""
+        for part in filter(_is_counter_part, merged):
+            if part.seq > self._checkpoints.head_in(session.cut, part.origin):
+                self._join(part.node, {part.origin: part.seq}, Mark(has_torn_counters=True))
 
     def _lacking(self, cut: Mapping[Origin, int]) -> dict[Origin, int]:
         heads = self._checkpoints.expand(cut) | dict(cut)
@@ -216,6 +240,7 @@ class HalfSyncs(Component):
                 del self.marks[node]
                 self._stored.is_outdated = True
         self._replica.awaits_manifest = any(mark.has_manifest for mark in self.marks.values())
+        self._replica.has_torn_counters = any(mark.has_torn_counters for mark in self.marks.values())
 
     def _give_up(self, turn: Turn, sender: NodeId) -> None:
         """Stop treating the keyspaces of a sender's mark as half synced.
@@ -224,9 +249,10 @@ class HalfSyncs(Component):
         peers may be the side that is cut off, and a false conflict would restore a deleted value permanently.
         """
         marks = dict(self.marks)
-        cut = as_vector(marks.pop(sender, Mark()).cut)
-        if self._replica.withheld.has_any_within(cut) and self._readiness().is_away(sender):
-            marks[sender] = Mark(as_heads(cut))
+        mark = marks.pop(sender, Mark())
+        is_withholding = self._replica.withheld.has_any_within(as_vector(mark.cut))
+        if mark.has_torn_counters or (is_withholding and self._readiness().is_away(sender)):
+            marks[sender] = Mark(mark.cut, has_torn_counters=mark.has_torn_counters)
         self._replace_marks(turn, marks)
 
     def _replace_marks(self, turn: Turn, marks: dict[NodeId, Mark]) -> None:
@@ -239,6 +265,22 @@ class HalfSyncs(Component):
     def _on_change(self) -> None:
         self._stored.is_outdated = True
         self._end_reached()
+
+
+def _may_tear_counter(session: PullSession, chunk: Chunk, merged: list[Entry]) -> bool:
+    """Return whether a chunk that does not end its session may leave a counter with a sum that it never had."""
+    if not any(map(_is_counter_part, merged)):
+        return False
+    if session.manifest is not None:
+        return True
+    # Rows exceed a chunk's usual size only to stay with their counter's entry, which comes last.
+    entries = [entry for _, group in chunk.entries() for entry in group]
+    has_only_rows = all(entry.keyspace == COUNTERS_KEYSPACE for entry in entries)
+    return has_only_rows and sum(map(row_bytes, entries)) > SYNC_CHUNK_BYTES_MAX
+
+
+def _is_counter_part(entry: Entry) -> bool:
+    return entry.keyspace == COUNTERS_KEYSPACE or entry.is_counter
 
 
 def _keyspace_of(entry: Entry) -> int:

@@ -216,9 +216,13 @@ class PreHorizonEntries:
         """
         source = source_of(entry) if entry.value is not None else b""
         lifted = replace(entry, hlc=entry.write_hlc, refreshes=entry.refreshes_for(rank), source=source)
+        replaced = self._replica.newest((entry.keyspace, entry.key))
         self._replica.rewrite(turn, lifted)
         if lifted.value is not None:
             self._replica.new_writes.record(lifted)
+        if replaced is not None:
+            for observer in self._replica.observers.lifted:
+                observer.on_lifted(turn, replaced)
 
     def _resolve_entry(self, turn: Turn, entry: Entry, synced_until: int) -> None:
         if not self._is_live(entry):

@@ -39,6 +39,9 @@ class MergeObserver:
     def on_resurrected(self, entry: Entry) -> None:
         """Called when an entry is accepted although a tombstone that was since purged may have superseded it."""
 
+    def on_lifted(self, turn: Turn, replaced: Entry) -> None:
+        """Called when an old write was rewritten to rank above `replaced`. This hook may write."""
+
 
 class AdoptedKey(NamedTuple):
     """The rows of one user key that a leaf has uploaded, and that this member has merged as its own writes."""
@@ -95,6 +98,7 @@ class MergeObservers:
         self.compared = self._overriding(MergeObserver.on_compared)
         self.counter_replaced = self._overriding(MergeObserver.on_counter_replaced)
         self.resurrected = self._overriding(MergeObserver.on_resurrected)
+        self.lifted = self._overriding(MergeObserver.on_lifted)
 
     def _overriding(self, hook: Callable[..., None]) -> tuple[MergeObserver, ...]:
         return tuple(observer for observer in self._all if getattr(type(observer), hook.__name__) is not hook)

@@ -11,7 +11,8 @@ They stay until the increments are covered, or until their author has left or ha
 deleted the counter itself cannot bring it back.
 
 Each keyspace keeps the tombstones of at most `COUNTER_TOMBSTONES_WAITING_MAX` deleted counters, and of as many
-expired ones, for the members that lack them. Beyond that, such a member can read a wrong sum until it has a manifest.
+expired ones, for the members that lack them. Beyond that, such a member refuses to sum a counter until it has a
+manifest (torn.py).
 """
 
 from __future__ import annotations
