@@ -1,6 +1,7 @@
 """Suspends logins while this node may lack a revocation that its peers hold.
 
-If a row that defines users or their access is corrupt or unreadable, logins wait until anti-entropy has replaced it.
+If a row that defines users or their access is corrupt or unreadable, logins wait until anti-entropy has replaced it,
+or an operator has accepted that no member holds it (features/claims/overrides.py).
 With a lost or copied data directory, they wait until the first sync. After a restart, logins wait for a sync, but at
 most `Config.write_gate_s` if no peer connects.
 

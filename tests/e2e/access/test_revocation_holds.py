@@ -86,3 +86,34 @@ def test_removal_holds_after_restores_and_damage(daemons):
     b.start("--seed", a.address)
     assert settled_login_outcome(a, password) == "not_allowed"
     assert login_outcome(a, kept) == "kept"
+
+
+def test_logins_resume_once_the_loss_of_a_row_is_accepted(daemons):
+    """`health --seen` gives a damaged row up only after every member has shown that it lacks a copy."""
+    a = daemons("a").start("--require-user")
+    b = daemons("b").start("--seed", a.address, "--require-user")
+    await_first_syncs(a, b)
+    with a.connect() as node:
+        add_user(node, "removed")
+        kept = add_user(node, "kept")
+        assert settled_login_outcome(b, kept) == "kept"
+        b.terminate()
+        node.call("user.remove", name="removed", wait_ms=0)
+    a.terminate()
+    corrupt_removal(a)
+
+    def outcome_after_acceptance():
+        with a.connect() as node:
+            node.call("store.seen")
+        return login_outcome(a, kept)
+
+    with a.start("--require-user").connect() as node:
+        wait_until(lambda: node.status()["markers"] is not None, what="the scrub")
+    assert outcome_after_acceptance() == "unavailable"
+    b.start("--seed", a.address, "--require-user")
+    wait_until(lambda: outcome_after_acceptance() == "kept", what="logins")
+    a.terminate()
+    with a.start("--seed", b.address, "--require-user").connect() as node:
+        assert settled_login_outcome(a, kept) == "kept"
+        wait_until(lambda: node.health()["healthy"])
+        node.call("user.remove", name="removed", **PATIENT)
