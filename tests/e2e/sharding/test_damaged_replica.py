@@ -94,3 +94,37 @@ def test_rows_lost_on_another_member_fail_a_backup(daemons, tmp_path, command):
     assert result.returncode == 0, result.stderr
     with closing(sqlite3.connect(a.directory / "store.sqlite", timeout=60)) as database:
         wait_until(lambda: not database.execute("SELECT 1 FROM shard_entry").fetchall(), what="the purge")
+
+
+@pytest.mark.long
+def test_a_shard_does_not_move_without_its_vanished_rows(daemons):
+    """The new replica first reaches only one that has silently lost a row. It is not ready until it has that row."""
+    prefix = patched(LONGER_DEADLINES + APPLIES_AT_ONCE)
+    a, b, c = map(daemons, "abc")
+    a.start("--tag", "zone=eu", prefix=prefix)
+    b.start("--seed", a.address, "--tag", "zone=eu", prefix=prefix)
+    await_first_syncs(a, b)
+    with a.connect() as node:
+        wait_until(lambda: len(node.members()) == 2, what="both member records")
+        node.create_keyspace("big", shards=1, replicas=2, on="zone=eu")
+        wait_until(lambda: is_placed(node, "big"), what="the replicas")
+        node.put_many({"kept": "1", "vanishes": "2"}, keyspace="big", acks=1)
+        b.terminate()
+        await_applied(a, applies_at_once=True)
+        with closing(sqlite3.connect(a.directory / "store.sqlite", timeout=60)) as database, database:
+            database.execute("DELETE FROM shard_entry WHERE key = ?", (b"vanishes",))
+        c.start("--seed", a.address, "--tag", "zone=eu", prefix=prefix)
+        await_first_syncs(c)
+        node.call("cluster.leave")
+
+        def is_ready():
+            return "c" in node.call("keyspace.locate", name="big", key=b"vanishes")["ready"]
+
+        wait_until(lambda: is_ready() or "store.altered" in a.log.read_text(), 60, "the copy to be checked")
+        assert not is_ready()
+    b.start("--seed", a.address, "--tag", "zone=eu", prefix=prefix)
+    wait_until(lambda: "shard.handed_off" in a.log.read_text(), 120, "the move")
+    with closing(sqlite3.connect(c.directory / "store.sqlite", timeout=60)) as database:
+        wait_until(
+            lambda: database.execute("SELECT 1 FROM shard_entry WHERE key = ?", (b"vanishes",)).fetchall()
+        )

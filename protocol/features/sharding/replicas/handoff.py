@@ -3,7 +3,7 @@
 The replica first freezes, and then asks the assigned members to pull from it. Each confirms when a session that
 began after the request is complete and durable. Because the frozen replica does not change, each confirmation
 proves a full copy, including entries beyond sequence gaps and the GC horizon, which version vectors do not show.
-A session that leaves out corrupt rows does not count as complete.
+A session that leaves out corrupt or vanished rows does not count as complete.
 
 A frozen replica confirms nothing, so two replicas cannot be dropped on the strength of each other. A replica that
 confirms and is dropped later needs the full number of confirmations itself.

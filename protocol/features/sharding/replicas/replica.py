@@ -37,7 +37,7 @@ from ....recovery.write_gate import LINEAGE_RANDOM_BITS, RunIdentity, fresh_line
 from ....replica.custody import MemberCustody
 from ....replica.messages import Batch, Chunk, ChunkRequest, DurableAck, Pull, as_truncated_heads
 from ....store_wiring import StoreComponents
-from ....types import CommitNumber, Instant, NodeId, Payload
+from ....types import CommitNumber, Instant, LinkId, NodeId, Payload
 from ....wire.envelope import UnverifiedEnvelope
 from .ack_requests import AckRequests
 from .components import ShardComponents
@@ -150,6 +150,7 @@ class ShardReplica:
         )
         components.add_retractions(components.stored_retractions())
         self._sync = components.sync_receiver
+        components.sync_sender.needs_full_copy = self._needs_full_copy
         self.handoffs = Handoffs(self.peers, self._sync, host.numbers)
         self._ack_requests = AckRequests(self.peers, components.replica.versions)
         self.role = PrimaryRole(
@@ -214,6 +215,17 @@ class ShardReplica:
         """The peers that were sent all intact rows of this replica, but may lack those that are corrupt here."""
         links = self.components.sync_sender.incomplete_links
         return {node for node, peer in self.peers.connected.items() if peer.link.id in links}
+
+    @property
+    def may_lack_unknown_rows(self) -> bool:
+        """Whether rows have vanished or lost their origin, or a scrub has yet to show that none has."""
+        replica = self.components.replica
+        is_doubtful = replica.lost_keys.vanished_rows.has_any or not replica.digests.can_check_manifest
+        return is_doubtful or self.components.store.has_untraceable_rows()
+
+    def _needs_full_copy(self, link: LinkId) -> bool:
+        """Return whether a session is part of a move: this replica hands off, or its peer is not complete yet."""
+        return self.state is ReplicaState.DRAINING or link not in self.components.links
 
     def pause_pulls(self, *, is_paused: bool) -> None:
         """Stop or resume starting sync sessions. A replica that always lags could otherwise never freeze."""

@@ -369,8 +369,8 @@ class ShardSupervisor(Component):
             if self._is_assigned(replica):
                 replica.freeze_s = self._config.shard_handoff_s
             is_due = self._has_successors(replica) and in_state_s >= self._config.shard_alone_s
-            # No successor confirms until untraceable rows are repaired, which a frozen replica cannot do.
-            is_due = is_due and not replica.components.store.has_untraceable_rows()
+            # No successor confirms until unknown rows are found and repaired, which a frozen replica cannot do.
+            is_due = is_due and not replica.may_lack_unknown_rows
             replica.pause_pulls(is_paused=is_due)
             if is_due and replica.can_freeze:
                 replica.freeze(self._local.turn_of(turn, replica))
