@@ -68,7 +68,7 @@ def check_replica(api: Api, params: StoreCheck, respond: Responder[EmptyResponse
 
     def on_finding(finding: IntegrityResult) -> None:
         error = listing_error(api, finding, listing)
-        if error is None and api.store.queries.awaits_refetch:
+        if error is None and (api.store.queries.awaits_refetch or api.store.queries.vanished_rows_error):
             error = incomplete_listing_error(
                 listing,
                 "keys are missing from the node's disk",

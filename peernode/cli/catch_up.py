@@ -53,7 +53,7 @@ def require_all(result: CaughtUp, hint: str) -> None:
 
 
 def report_gaps(result: CaughtUp, report: TransferSummary) -> None:
-    """Add the unreached members and past losses to a summary as notes, and other missing data as failures."""
+    """Add the unreached members to a summary as a note, and all missing data as failures."""
     if names := result["unreachable"]:
         report.extra_fields["unreachable"] = names
         report.notes.append(
@@ -65,12 +65,10 @@ def report_gaps(result: CaughtUp, report: TransferSummary) -> None:
     if result["missing"]:
         report.extra_fields["missing"] = result["missing"]
     for missing in result["missing"]:
-        if missing["state"] == "lost":  # unlike after a rollback, no other directory can be more complete
-            report.notes.append(f"this node has lost data: {one_line(missing['reason'])}")
-        else:
-            report.skip(
-                Skipped(missing.get("keyspace", "*").encode(), one_line(missing["reason"]), is_failure=True)
-            )
+        reason = one_line(missing["reason"])
+        if missing["state"] == "lost":
+            reason = f"this node has lost data: {reason}; `peernode health --seen` accepts the loss"
+        report.skip(Skipped(missing.get("keyspace", "*").encode(), reason, is_failure=True))
 
 
 def awaited_parts(result: CaughtUp) -> list[MissingData]:

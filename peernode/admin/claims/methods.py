@@ -64,6 +64,8 @@ def wait(api: Api, params: SyncWait, respond: Responder[CaughtUp]) -> None:
             {"state": "rolled_back" if incident.is_rollback else "lost", "reason": incident.line}
             for incident in api.runtime.losses.incidents
         ]
+        if error := api.node.root_store.vanished_rows_error:
+            missing.append({"state": "lost", "reason": error.message})
         missing += ({"state": "behind", "reason": reason} for reason in caught_up.reasons)
         heads, missing_shards = await wait_for_shards(api, params.keyspaces, caught_up.survey)
         missing += missing_shards

@@ -105,7 +105,7 @@ def test_possibly_incomplete_backup_is_not_written(daemons: Daemons, command: tu
 
 
 def test_missing_rows_are_reported(daemons: Daemons) -> None:
-    """Rows lost from both table and indexes fail a backup, until the node has reported the loss."""
+    """Rows lost from both table and indexes fail a backup, until an operator has accepted the loss."""
     a = filled_node(daemons)
     edit(a.directory / "store.sqlite", "DELETE FROM entry WHERE rowid <= 7")
     a.start(prefix=patched(NO_AUTOMATIC_CHECKS))
@@ -115,7 +115,33 @@ def test_missing_rows_are_reported(daemons: Daemons) -> None:
     with a.start().connect() as node:
         wait_until(lambda: "7 keys are gone from the disk" in str(node.health()))
     result = daemons.command("backup", "-")
-    assert (result.returncode, "7 keys are gone from the disk" in result.stderr) == (0, True)
+    assert (result.returncode, "7 keys are gone from the disk" in result.stderr) == (1, True)
+    assert "key/1500" in result.stdout
+    daemons.command("health", "--seen")
+    assert daemons.command("backup", "-").returncode == 0
+
+
+def test_backup_fails_while_vanished_rows_await_a_member(daemons: Daemons) -> None:
+    """The member that has the rows is down. The backup succeeds once it has restored them."""
+    a, b = daemons.start("ab")
+    with a.connect() as node:
+        node.put_many({"kept": "1", "vanishes": "2"}, acks=1)
+    b.terminate()
+    a.terminate()
+    edit(a.directory / "store.sqlite", "DELETE FROM entry WHERE key = CAST('vanishes' AS BLOB)")
+    with a.start().connect() as node:
+        wait_until(lambda: "entries are gone" in str(node.health()))
+    result = daemons.command("--node", "a", "backup", "-")
+    assert (result.returncode, "entries are gone" in result.stderr, "kept" in result.stdout) == (
+        1,
+        True,
+        True,
+    )
+    b.start("--seed", a.address)
+    with a.connect() as node:
+        wait_until(lambda: "entries are gone" not in str(node.health()))
+    result = daemons.command("--node", "a", "backup", "-")
+    assert (result.returncode, "vanishes" in result.stdout) == (0, True)
 
 
 def test_loss_is_reported_after_crash_before_integrity_check(daemons: Daemons) -> None:
