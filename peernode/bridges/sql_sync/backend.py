@@ -15,7 +15,7 @@ from __future__ import annotations
 import os
 from abc import ABC, abstractmethod
 from collections.abc import Collection, Iterator
-from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
+from contextlib import AbstractContextManager, contextmanager, suppress
 from typing import Any, NamedTuple
 
 import msgpack
@@ -176,12 +176,12 @@ class Backend(ABC):
         """Whether the table's storage is undamaged, as far as the database can check that."""
         return True
 
-    def on_idle(self) -> None:  # noqa: B027
-        """Called outside a transaction while the bridge is idle."""
+    def rest(self) -> None:  # noqa: B027
+        """Release what the bridge does not need while it waits. It is called outside a transaction."""
 
-    def idling(self) -> AbstractContextManager[None]:
-        """Return the context in which `sql sync` waits without using the database."""
-        return nullcontext()
+    def may_have_changed(self) -> bool:
+        """Return False if the database is known to have had no commit since the last call."""
+        return True
 
     # The user's rows
 

@@ -1,4 +1,8 @@
-"""The SQLite backend of `sql sync`: schema introspection and triggers."""
+"""The SQLite backend of `sql sync`: schema introspection and triggers.
+
+The bridge is an ordinary client of the file. It keeps the application's journal mode, and has no connection while it
+waits, so that the application's last connection leaves a file that is complete by itself.
+"""
 
 from __future__ import annotations
 
@@ -6,16 +10,17 @@ import os
 import re
 import sqlite3
 from collections.abc import Collection, Iterator
-from contextlib import AbstractContextManager, closing, contextmanager, suppress
+from contextlib import AbstractContextManager, contextmanager, suppress
 from functools import cached_property
 from pathlib import Path
 from typing import Any
 
-from ...system.descriptors import SQLITE_FULL_SYNC
+from ...system.descriptors import SQLITE_FULL_SYNC, open_fd
 from ..database_lock import locked_for_writing, restore_lock_file
+from ..file_times import is_recent
 from ..main_loop import invalid_error
 from ..sqlite_damage import Verdict, judge_file
-from ..sqlite_sharing import SharingGuard, is_wal_newer, passes_integrity_check, save_without_wal
+from ..sqlite_sharing import SharingCheck
 from . import primary_key_changes
 from .backend import (
     Backend,
@@ -32,6 +37,8 @@ from .foreign_keys import SqliteCascades
 from .row_versions import Key, Row, Value
 
 BUSY_TIMEOUT_S = 2.0
+WAL_INDEX_HEADER_BYTES = 48
+"""The start of the -shm file, which every commit in WAL mode changes (sqlite.org/walformat.html, 2.1)."""
 QUOTED = re.compile(r"X'[0-9A-F]*'|'(?:[^']|'')*'|[^,]+")
 """Matches one SQL literal as produced by SQLite's `quote()`: sqlite.org/lang_corefunc.html#quote."""
 WRITES = (sqlite3.SQLITE_INSERT, sqlite3.SQLITE_UPDATE, sqlite3.SQLITE_DELETE)
@@ -40,15 +47,10 @@ REJECTIONS = (sqlite3.SQLITE_ERROR, sqlite3.SQLITE_CONSTRAINT, sqlite3.SQLITE_MI
 PLACEHOLDER = re.compile(r"""("[^"]*"|'[^']*')|\?""")
 
 
-class FileOverwritten(Exception):
-    """The file has changed while its WAL was empty: it was copied over, or another connection ran a checkpoint."""
-
-
 class SqliteBackend(Backend):
     """The backend for a SQLite file. Foreign keys are not enforced, as a row may arrive before its parent."""
 
     transient_errors = (sqlite3.DatabaseError,)
-    race_errors = (FileOverwritten,)
     allows_null_keys = True
     has_local_clock = True
     errors = (sqlite3.Error, UnicodeError, OverflowError)
@@ -66,24 +68,13 @@ class SqliteBackend(Backend):
                 "create the database and its tables first; only rows are replicated, not the schema",
             )
         self._path = path
-        self.guard: SharingGuard | None = None
-        """Watches other programs' use of the file.
-
-        It is set only for `sql sync` itself, which keeps its connection open.
-        """
         self._changed_rows = 0
         self._synced: set[str] = set()
-        self._idle_signature: tuple[int, int] | None = None
-        """The size and time of the file when its WAL was last seen empty."""
-        self._connection = sqlite3.connect(
-            path, timeout=BUSY_TIMEOUT_S, isolation_level=None, cached_statements=500
-        )
-        self._file = os.open(path, os.O_PATH)  # closing such a descriptor releases no locks
-        self._connection.text_factory = lambda raw: raw.decode(errors="surrogateescape")
+        self._sharing = SharingCheck(path)
+        self._open: sqlite3.Connection | None = None
+        self._inode = 0
+        self._polled: object = None
         try:
-            self.run("PRAGMA foreign_keys=OFF")
-            self.run("PRAGMA synchronous=FULL")  # a lost commit would make a sent row look new
-            self.run(SQLITE_FULL_SYNC)
             self.run("SELECT count(*) FROM sqlite_master")
         except sqlite3.DatabaseError as error:
             self.close()
@@ -94,30 +85,43 @@ class SqliteBackend(Backend):
             ) from None
 
     def close(self) -> None:
-        try:
-            if self.guard is not None and self._is_replaced:
-                self._leave_replaced(self.guard)
-        finally:
-            self._connection.close()
-            os.close(self._file)
+        connection, self._open = self._open, None
+        if connection is not None:
+            connection.close()
 
-    def _leave_replaced(self, guard: SharingGuard) -> None:
-        """Keep SQLite from applying the old file's WAL to the file that has replaced it, or report the damage."""
-        if not is_wal_newer(self._path, self._file) and self._empty_wal():
-            return
-        with suppress(FileNotFoundError):
-            saved = save_without_wal(self._path)
-            self._connection.close()
-            with closing(sqlite3.connect(self._path, timeout=BUSY_TIMEOUT_S)) as replacement:
-                is_intact = passes_integrity_check(replacement)
-            if is_intact:
-                saved.unlink()
-            else:
-                problem = (
-                    f"{self._path.name} was replaced while its WAL was in use, and is damaged; stop the application, "
-                    "and restore the undamaged copy with `.restore`; next time, use VACUUM or `.restore`"
+    def rest(self) -> None:
+        self.close()
+
+    @property
+    def _connection(self) -> sqlite3.Connection:
+        """The connection of the current batch. It uses the file that is at the path when the batch begins."""
+        if self._open is None:
+            if hazard := self._sharing.hazard():
+                raise sqlite3.OperationalError("; ".join(hazard))
+            self._inode = self._current_inode()
+            uri = f"{self._path.absolute().as_uri()}?mode=rw"
+            self._open = sqlite3.connect(uri, BUSY_TIMEOUT_S, isolation_level=None, uri=True)
+            self._open.text_factory = lambda raw: raw.decode(errors="surrogateescape")
+            try:  # without FULL, a lost commit would make a sent row look new
+                self._open.executescript(
+                    f"PRAGMA foreign_keys=OFF; PRAGMA synchronous=FULL; {SQLITE_FULL_SYNC}"
                 )
-                guard.note_saved(saved, problem)
+            except sqlite3.Error:
+                self.close()
+                raise
+        return self._open
+
+    def may_have_changed(self) -> bool:
+        """Compare the file's status and its WAL index with those of the last call, which takes no lock."""
+        self.close()  # closing the index would release the connection's locks
+        before, self._polled = self._polled, None
+        with suppress(OSError):
+            status, index = self._path.stat(), b""
+            with suppress(FileNotFoundError), open_fd(Path(f"{self._path}-shm"), os.O_RDONLY) as file:
+                index = os.pread(file, WAL_INDEX_HEADER_BYTES, 0)
+            if not is_recent(status.st_ctime_ns, is_coarse=not status.st_ctime_ns % 10_000_000):
+                self._polled = status.st_ino, status.st_ctime_ns, index
+        return before is None or before != self._polled
 
     def run(self, sql: str, *arguments: object) -> list[Any]:
         try:
@@ -136,64 +140,21 @@ class SqliteBackend(Backend):
     def transaction(self, *, writes: bool = False) -> Iterator[None]:
         with super().transaction(writes=writes):
             yield
-            if writes:  # a file that has just replaced this one shares its WAL
-                self._check_name()
+            if writes and self._current_inode() != self._inode:
+                raise sqlite3.OperationalError(f"{self._path} was removed or replaced")
 
     def claim(self) -> AbstractContextManager[None]:
-        with suppress(sqlite3.OperationalError):
-            # WAL mode is optional, but without it readers and the bridge block each other.
-            if self.run("PRAGMA journal_mode") != self.run("PRAGMA journal_mode=WAL") and self.guard:
-                self.guard.announce_wal_mode()
         return locked_for_writing(self._path)
 
     def schema_version(self) -> object:
-        self._check_file()
         restore_lock_file(self._path)
         return self.run("PRAGMA schema_version")
 
-    def on_idle(self) -> None:
-        """Empty the WAL, whose pages SQLite would otherwise apply to a backup that is copied or moved into place.
-
-        The bridge's connection keeps the WAL in existence after the application has exited. This waits for no lock.
-        """
-        self._check_file()
-        if self._idle_signature is None:
-            self._empty_wal()
-            self._check_file()
-
-    def idling(self) -> AbstractContextManager[None]:
-        return self.guard.idling() if self.guard else super().idling()
-
-    def _empty_wal(self) -> bool:
-        """Checkpoint and truncate the WAL. Return False if another connection has prevented that."""
-        self.run("PRAGMA busy_timeout = 0")
-        ((is_busy, _, _),) = self.run("PRAGMA wal_checkpoint(TRUNCATE)")
-        self.run(f"PRAGMA busy_timeout = {BUSY_TIMEOUT_S * 1000:.0f}")
-        return not is_busy
-
-    @property
-    def _is_replaced(self) -> bool:
-        with suppress(FileNotFoundError):
-            return not os.path.samestat(self._path.stat(), os.fstat(self._file))
-        return True
-
-    def _check_name(self) -> None:
-        """Raise an error if the file was removed or replaced, or another program uses it with a separate WAL."""
-        if self.guard is not None:
-            self.guard.check()
-        if self._is_replaced:
-            raise sqlite3.OperationalError(f"{self._path} was removed or replaced")
-
-    def _check_file(self) -> None:
-        """Raise an error if the file was replaced. SQLite would not notice, and keep using cached pages."""
-        self._check_name()
-        status = os.fstat(self._file)
-        before, self._idle_signature = self._idle_signature, (status.st_size, status.st_ctime_ns)
-        with suppress(FileNotFoundError):
-            if Path(f"{self._path}-wal").stat().st_size:
-                self._idle_signature = None
-        if self._idle_signature and before not in (None, self._idle_signature):
-            raise FileOverwritten
+    def _current_inode(self) -> int:
+        try:
+            return self._path.stat().st_ino
+        except FileNotFoundError:
+            raise sqlite3.OperationalError(f"{self._path} was removed or replaced") from None
 
     def is_intact(self, table: SyncedTable) -> bool:
         if self.run(f"PRAGMA integrity_check({table.sql})") == [("ok",)]:

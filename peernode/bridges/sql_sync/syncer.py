@@ -13,16 +13,17 @@ import os
 import time
 from collections import Counter
 from collections.abc import Callable, Iterator
-from contextlib import ExitStack, closing, contextmanager, nullcontext, suppress
+from contextlib import ExitStack, closing, contextmanager, suppress
 from functools import partial
 from itertools import islice
+from pathlib import Path
 from typing import Any
 
 from ...client import Changes, PeernodeError
 from ...limits import BRIDGE_BATCH_KEYS_MAX
 from ..main_loop import REPORT_INTERVAL_S, Bridge, invalid_error
 from ..refused_writes import RefusedWrites
-from ..sqlite_sharing import SharingGuard
+from ..sqlite_sharing import SharingCheck
 from ..version_store import VersionStore
 from .backend import Backend, SyncedTable
 from .comparison import TableComparison
@@ -82,32 +83,27 @@ def sync(bridge: Bridge, address: str, names: list[str], policy: str, *, has_exp
     Raises PeernodeError if the database or a table is unsupported.
     """
     backend_class, open_backend = backend_for(address)
-    with closing(SharingGuard(bridge)) if backend_class is SqliteBackend else nullcontext() as guard:
-        if guard is not None:
-            guard.refuse_hazards()
-        is_first = True
-        while not bridge.is_stopped:
-            with (
-                bridge.tolerating(*backend_class.transient_errors),
-                guard.giving_way() if guard else nullcontext(),
-                closing(
-                    open_backend() if is_first else reopen(backend_class, open_backend, names)
-                ) as backend,
-            ):
-                if isinstance(backend, SqliteBackend):
-                    backend.guard = guard
-                if is_first:  # later, such an error may be due to a migration in progress
-                    with backend.transaction():
-                        if errors := describe_tables(backend, names)[1]:
-                            raise invalid_error("; ".join(error.message for error in errors), errors[0].hint)
-                if is_first and not has_explicit_keyspace:
-                    bridge.claim_default_keyspace(*(f"the table {name!r}" for name in names))
-                is_first = False
-                with backend.claim():
-                    bridge.ensure_keyspace("manual")
-                    with suppress(DatabaseChanged, *backend_class.race_errors):
-                        DatabaseSyncer(bridge, backend, names, policy).run()
-        return bridge.exit_code
+    if backend_class is SqliteBackend:
+        SharingCheck(Path(bridge.location)).refuse_first_use()
+    is_first = True
+    while not bridge.is_stopped:
+        with (
+            bridge.tolerating(*backend_class.transient_errors),
+            closing(open_backend() if is_first else reopen(backend_class, open_backend, names)) as backend,
+        ):
+            if is_first:  # later, such an error may be due to a migration in progress
+                with backend.transaction():
+                    if errors := describe_tables(backend, names)[1]:
+                        raise invalid_error("; ".join(error.message for error in errors), errors[0].hint)
+                backend.rest()
+            if is_first and not has_explicit_keyspace:
+                bridge.claim_default_keyspace(*(f"the table {name!r}" for name in names))
+            is_first = False
+            with backend.claim():
+                bridge.ensure_keyspace("manual")
+                with suppress(DatabaseChanged, *backend_class.race_errors):
+                    DatabaseSyncer(bridge, backend, names, policy).run()
+    return bridge.exit_code
 
 
 def reopen(backend_class: type[Backend], open_backend: Callable[[], Backend], names: list[str]) -> Backend:
@@ -189,12 +185,13 @@ class DatabaseSyncer:
                     self._forget_old_deletes(),
                 )
             ]
-            idle_tasks = [ThrottledTask(self._refresh_token()), ThrottledTask(self._idle_steps())]
+            idle_tasks = [ThrottledTask(self._refresh_token())]
             paused = "".join(f"; paused table {reason}" for reason in self._pause_reasons)
             sent_s, recheck_s = time.monotonic(), time.monotonic() + PAUSED_RECHECK_S
+            has_sent = True
             while not bridge.is_stopped:
                 with bridge.state.answering(self._unsent):
-                    has_sent = self._merger.send()
+                    has_sent = (has_sent or self._backend.may_have_changed()) and self._merger.send()
                 if has_sent:
                     sent_s, wait_s = time.monotonic(), 0.0
                 else:
@@ -281,8 +278,8 @@ class DatabaseSyncer:
         """Apply a batch of changes, and return whether there was one. The bridge's own writes need no write lock."""
         received: dict[bytes, str | None] = {}
         token = None
-        with self._backend.idling():
-            change = changes.hear(wait_s)
+        self._backend.rest()
+        change = changes.hear(wait_s)
         while change:
             if change.type == "resync":
                 if not may_resync:
@@ -364,11 +361,6 @@ class DatabaseSyncer:
             published_ms = self._merger.sent_ms
             publish_progress(self._bridge, published_ms)
             yield REPORT_INTERVAL_S
-
-    def _idle_steps(self) -> Iterator[float]:
-        while True:
-            self._backend.on_idle()
-            yield 0
 
     def _resync_table(self, table: SyncedTable) -> None:
         backend = self._backend

@@ -60,7 +60,8 @@ A copy is seldom equal while the file is being written, so a small lag is normal
     "--take-over",
     is_flag=True,
     help="With --send-only: send FILE even if the keyspace has another sender or a newer version. The cluster's "
-    "version is first saved in the peernode home.",
+    "version is first saved in the peernode home. With failover: give up the last commits of a writer that has "
+    "stopped before it sent them.",
 )
 @click.option(
     "--ttl",
@@ -133,8 +134,8 @@ def keep(
         raise click.UsageError(
             "CMD and --ttl are for failover; with a fixed role, run the application by itself"
         )
-    if take_over and not send_only:
-        raise click.UsageError("--take-over needs --send-only")
+    if take_over and receive_only:
+        raise click.UsageError("--take-over and --receive-only exclude each other")
     if discard and send_only:
         raise click.UsageError(
             "--send-only never replaces FILE; to get the cluster's version, use `sql recover`"
@@ -172,6 +173,7 @@ def keep(
                 stop_timeout / 1000,
                 bar,
                 may_discard=discard,
+                may_take_over=take_over,
                 history_s=keep_history / 1000,
             )
 

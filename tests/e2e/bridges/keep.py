@@ -11,6 +11,7 @@ rows.
 from __future__ import annotations
 
 import os
+import re
 import shutil
 import signal
 import sqlite3
@@ -32,6 +33,8 @@ from . import bank
 from .running import NODES, TIMEOUT_S, BridgeProcess, Bridges, main, pause_for, repeating
 
 LEASE_S = 1.0
+ACCEPTED = "was replaced on the writer"
+REPLACED = re.compile(f"{ACCEPTED}|was replaced by a file|version takes its place")
 TABLES = ("account", "transfer", "bulk", "sqlite_master")
 
 
@@ -211,15 +214,16 @@ class Administrator:
             else:
                 if self._rng.random() < 0.5:
                     backup = back_up(path, directory / f"backup-{len(before)}.db")
-                count = it.output.count("'.restore BACKUP'")
+                notices, accepted = len(REPLACED.findall(it.output)), it.output.count(ACCEPTED)
                 RESTORES[tool](backup, path)
-                self.compared += check_status(self._bridges, it.node)
                 wait_until(
-                    lambda: it.output.count("'.restore BACKUP'") > count, TIMEOUT_S, f"{it.log} to notice"
+                    lambda: len(REPLACED.findall(it.output)) > notices, TIMEOUT_S, f"{it.log} to notice"
                 )
-                self.mixed |= {
-                    new for new in saved(directory) if new not in before and new.parent == path.parent
-                }
+                self.compared += check_status(self._bridges, it.node)
+                if it.output.count(ACCEPTED) == accepted:
+                    self.mixed |= {
+                        new for new in saved(directory) if new not in before and new.parent == path.parent
+                    }
             self.excused |= (own | (committed_in(*path.parent.glob("*.told")) - committed)) - safe
             self._await_role(it)
 
@@ -250,7 +254,13 @@ class Reader:
 
     def read(self) -> None:
         with self._lock:
-            self._read()
+            try:
+                self._read()
+            except sqlite3.DatabaseError as error:
+                if "not a database" not in str(error) or self.database is None:
+                    raise
+                self.database.close()  # a takeover has replaced the file, to leave WAL mode
+                self.database = None
 
     def _read(self) -> None:
         if self.database is None and rows(self._path, "SELECT 1 FROM account"):
@@ -272,6 +282,7 @@ def last_state(bridge: BridgeProcess) -> str:
 def play(bridges: Bridges, seed: int) -> str:
     rng, paths = Random(seed), [bridges.directory / node / "app.db" for node in NODES]
     write(paths[0], f"PRAGMA page_size={rng.choice((1024, 4096, 65536))}; {bank.SCHEMA}")
+    write(paths[0], f"PRAGMA journal_mode={'WAL' if seed % 4 == 1 else 'DELETE'}")
     changes = ("crashes", "small_bases") if seed % 2 else ("crashes",)
     readers = [Reader(path) for path in paths]
     administrator = Administrator(bridges, rng, dict(zip(NODES, readers, strict=True)))

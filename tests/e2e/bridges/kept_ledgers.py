@@ -30,6 +30,7 @@ class KeptLedger:
         last_commits: str = "2",
         has_command: bool = True,
         prefix: tuple[str, ...] = (),
+        options: tuple[str, ...] = (),
     ) -> None:
         self.daemon = daemon
         self.path = daemon.home / f"{daemon.name}-files" / name
@@ -37,7 +38,7 @@ class KeptLedger:
         if is_first:
             write(self.path, ledger.SCHEMA)
         command = ["--", sys.executable, "-P", ledger.__file__, str(self.path), last_commits]
-        words = ["sql", "keep", str(self.path), "--ttl", ttl, *(command if has_command else ())]
+        words = ["sql", "keep", str(self.path), "--ttl", ttl, *options, *(command if has_command else ())]
         self.bridge = BridgeProcess(Path(f"{self.path}.log"), daemon.name, words, prefix=prefix)
 
     @property

@@ -217,11 +217,6 @@ def second_upload_fails() -> None:
     wrap_attribute(transfers.Upload, "run", upload)
 
 
-def never_checkpoints() -> None:
-    """Keep all commits of a writer in one WAL, as an application does that never pauses."""
-    wrap_attribute(standby.LocalCopy, "checkpoint", lambda *_: None)
-
-
 def no_wal_commits() -> None:
     wrap_attribute(wal.WalFiles, "commit", lambda *_: sys.exit("a transaction was written to the WAL"))
 

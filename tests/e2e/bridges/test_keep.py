@@ -180,6 +180,9 @@ def test_offline_restore_wins_only_on_the_last_writer(bridges):
     writer.stop()
     standby.wait_for_output("n2 writes")
     write(two, "INSERT INTO t VALUES ('third')")
+    with pytest.raises(sqlite3.OperationalError, match="readonly"):  # it has handed over
+        write(one, "INSERT INTO t VALUES ('offline')")
+    shutil.copy(backup, one)
     write(one, "INSERT INTO t VALUES ('offline')")
     writer.start()
     wait_for_values(one, "first", "third")

@@ -18,8 +18,8 @@ from peernode.bridges.sql_keep.shared import checksum_query
 from peernode.child_command import running_pids
 
 from ...waiting import wait_until
-from .failover_pairs import SHORT_TTL, SLEEPER, TABLE, start_pair, wait_for_values
-from .keep import RESTORES, back_up, check_status, last_state, rows, saved, write
+from .failover_pairs import SLEEPER, TABLE, start_pair, wait_for_values
+from .keep import RESTORES, back_up, check_status, dump, last_state, rows, saved, write
 from .running import NODES, TIMEOUT_S, Bridges
 
 needs_root = pytest.mark.skipif(os.geteuid() != 0, reason="only root can act for another user")
@@ -84,96 +84,90 @@ def writer_of(*both):
     return Path(wait_until(find, TIMEOUT_S, "a writer").words[2])
 
 
-@pytest.mark.long(except_for=["writer"])
-@pytest.mark.parametrize("role", ["writer", "standby"])
-def test_backup_copied_over_a_live_database_is_saved_and_not_used(bridges, role):
-    """A backup put over a live database with cp, mv, tar or dd is saved unchanged and not used.
+@pytest.mark.long
+def test_backup_copied_over_a_standby_is_saved_and_not_used(bridges):
+    """A backup put over a standby with cp, mv, tar or dd is saved unchanged and not used.
 
     The newest data remains, and the log explains how to restore properly. A deleted WAL is detected too.
     """
-    one, two, *both = start_pair(bridges)
+    one, two, _, bridge = start_pair(bridges)
     backup, expected = back_up(one, bridges.directory / "backup"), ["first"]
     for count, (tool, restore) in enumerate(RESTORES.items(), 1):
-        written = writer_of(*both)
         expected.append(tool)
         # The row is committed last, so a file that has it has no transaction left to apply.
-        write(written, f"CREATE TABLE {tool} AS SELECT randomblob(9000); INSERT INTO t VALUES ('{tool}')")
-        wait_for_values(one, *expected), wait_for_values(two, *expected)
-        if tool == "dd":  # otherwise the WAL hides every page that dd changes
-            write(written, "PRAGMA wal_checkpoint(TRUNCATE)")
+        write(one, f"CREATE TABLE {tool} AS SELECT randomblob(9000); INSERT INTO t VALUES ('{tool}')")
+        wait_for_values(two, *expected)
         await_idle(bridges)
-        target = written if role == "writer" else two
-        bridge = both[target == two]
         before = bridge.output.count("'.restore BACKUP'")
-        restore(backup, target)
+        restore(backup, two)
         wait_until(lambda: bridge.output.count("'.restore BACKUP'") > before, TIMEOUT_S, tool)  # noqa: B023
-        wait_for_values(one, *expected), wait_for_values(two, *expected)
-        wait_until(lambda: "BACKUP" not in bridge.output.splitlines()[-1], TIMEOUT_S, "its role")  # noqa: B023
+        wait_for_values(two, *expected)
+        wait_until(lambda: "BACKUP" not in bridge.output.splitlines()[-1], TIMEOUT_S, "its role")
         content = backup.read_bytes()  # dd keeps the tail of a longer file
         assert [it.read_bytes().startswith(content) for it in saved(bridges.directory)] == [True] * count
-    target = writer_of(*both) if role == "writer" else two
-    Path(f"{target}-wal").unlink()
-    both[target == two].wait_for_output("app.db-wal or app.db-shm was removed")
-    write(writer_of(*both), "INSERT INTO t VALUES ('last')")
+    Path(f"{two}-wal").unlink()
+    bridge.wait_for_output("app.db-wal or app.db-shm was removed")
+    write(one, "INSERT INTO t VALUES ('last')")
+    wait_for_values(two, *expected, "last")
+    assert rows(two, "PRAGMA integrity_check") == [("ok",)]
+
+
+@pytest.mark.parametrize("tool", ["cp", "mv"])
+def test_backup_put_over_the_writers_file_is_used_after_the_clusters_version_is_saved(bridges, tool):
+    """`health` names the saved version, because the new file lacks one of its rows."""
+    one, two, _, _ = start_pair(bridges)
+    backup = back_up(one, bridges.directory / "backup")
+    write(one, "INSERT INTO t VALUES ('second')")
+    wait_for_values(two, "first", "second")
+    RESTORES[tool](backup, one)
+    wait_for_values(two, "first")
+    (previous,) = saved(bridges.directory)
+    assert contents([previous]) == [[("first",), ("second",)]]
+    assert previous.name in bridges.command("health").stdout
+    assert bridges.command("health", "--seen").returncode == 0
+
+
+@pytest.mark.parametrize("fault", ["removed", "garbage"])
+def test_the_clusters_version_replaces_a_writers_file_that_is_no_database(bridges, fault):
+    """Such a file is never published."""
+    one, two, *both = start_pair(bridges)
+    one.unlink() if fault == "removed" else one.write_bytes(os.urandom(8192))
+    both[0].wait_for_output("The cluster's version takes its place")
+    write(writer_of(*both), "INSERT INTO t VALUES ('second')")
     for path in (one, two):
-        wait_for_values(path, *expected, "last")
-        assert rows(path, "PRAGMA integrity_check") == [("ok",)]
+        wait_until(lambda: dump(path) == dump(writer_of(*both)), TIMEOUT_S)  # noqa: B023
+        wait_for_values(path, "first", "second")
 
 
-@pytest.mark.parametrize(("tool", "is_killed"), [("cp", False), ("mv", False), ("cp", True)])
-def test_unpublished_transactions_are_saved_after_a_restore(bridges, tool, is_killed):
-    """A commit that exists only in the writer's WAL is saved when a restore overwrites the database.
-
-    The writer's bridge is suspended or dead during both the commit and the restore.
-    """
-    path = bridges.directory / "n1/app.db"
-    write(path, f"{TABLE} CREATE TABLE u (a)")
-    backup = back_up(path, bridges.directory / "backup")
-    write(path, "INSERT INTO u VALUES ('newer than the backup')")
-    writer = bridges.start("n1", "sql", "keep", path, "--ttl", SHORT_TTL if is_killed else "1m")
-    writer.wait_for_output("n1 writes")
-    (node,) = bridges.cluster.clients("n1")
-    wait_until(lambda: node.get("page/0000000001", keyspace=bridges.keyspace), TIMEOUT_S)
-    write(path, "INSERT INTO t VALUES ('second')")
-    wait_until(lambda: node.get("log/0000000000", keyspace=bridges.keyspace), TIMEOUT_S)
-    wait_until(lambda: json.loads(Path(f"{path}-peernode").read_bytes())["checkpointed"], TIMEOUT_S)
-    wait_until(lambda: node.request(checksum_query.TOPIC, want=1), TIMEOUT_S)  # the checkpoint has ended
-    writer.process.send_signal(signal.SIGSTOP)
-    write(path, "INSERT INTO t VALUES ('late')")
-    if is_killed:
-        writer.kill()
-    RESTORES[tool](backup, path)
-    writer.start() if is_killed else writer.process.send_signal(signal.SIGCONT)
-    writer.wait_for_output("is not used")
-    wait_for_values(path, "first", "second")
-    both = "SELECT (SELECT group_concat(a) FROM t), (SELECT count(*) FROM u)"
-    assert rows(path, both) == [("first,second", 1)]
-    assert sorted(rows(it, both) for it in saved(bridges.directory)) == [
-        [("first", 0)],
-        [("first,second,late", 1)],
-    ]
-
-
-def test_a_wal_that_a_power_cut_has_shortened_reverts_nothing(bridges):
-    """The writer's file lacks a transaction that the cluster has, so the cluster's version wins."""
-    path = bridges.directory / "n1/app.db"
-    write(path, TABLE)
-    writer = bridges.start("n1", "sql", "keep", path, "--ttl", SHORT_TTL, changes=("never_checkpoints",))
-    writer.wait_for_output("n1 writes")
-    (node,) = bridges.cluster.clients("n1")
-    wait_until(lambda: node.get("page/0000000001", keyspace=bridges.keyspace), TIMEOUT_S)
-    wal, sizes = Path(f"{path}-wal"), []
-    for number, value in enumerate(("second", "third")):
-        write(path, f"INSERT INTO t VALUES ('{value}')")
-        wait_until(lambda: node.get(f"log/{number:010}", keyspace=bridges.keyspace), TIMEOUT_S)  # noqa: B023
-        sizes.append(wal.stat().st_size)
-    wait_until(lambda: node.request(checksum_query.TOPIC, want=1), TIMEOUT_S)
-    writer.kill()
-    os.truncate(wal, sizes[0])
-    Path(f"{path}-shm").unlink()
+@pytest.mark.parametrize("has_reader", [False, True])
+@pytest.mark.parametrize("mode", ["delete", "wal"])
+def test_the_next_writer_restores_the_journal_mode(bridges, mode, has_reader):
+    """A reader of the standby cannot prevent that. It fails afterwards, instead of showing the old state for ever."""
+    one, two, writer, standby = start_pair(bridges)
+    write(one, f"PRAGMA journal_mode={mode}; INSERT INTO t VALUES ('second')")
+    wait_for_values(two, "first", "second")
+    with closing(sqlite3.connect(two)) as reader:
+        if has_reader:
+            reader.execute("SELECT * FROM t").fetchall()
+        assert writer.stop() == 0
+        standby.wait_for_output("n2 writes")
+        if has_reader and mode == "delete":
+            with pytest.raises(sqlite3.DatabaseError):
+                reader.execute("SELECT * FROM t")
+    assert rows(two, "PRAGMA journal_mode") == [(mode,)]
+    write(two, "INSERT INTO t VALUES ('third')")
     writer.start()
-    writer.wait_for_output("n1 writes")
-    assert rows(path, "SELECT a FROM t") == [("first",), ("second",), ("third",)]
+    wait_for_values(one, "first", "second", "third")
+    assert saved(bridges.directory) == []
+
+
+def test_the_application_can_change_the_page_size(bridges):
+    """That is possible only with a rollback journal."""
+    one, two, _, _ = start_pair(bridges)
+    write(one, "PRAGMA page_size=1024; VACUUM; INSERT INTO t VALUES ('second')")
+    wait_until(lambda: dump(two) == dump(one), TIMEOUT_S)
+    write(one, "INSERT INTO t VALUES ('third')")
+    wait_for_values(two, "first", "second", "third")
 
 
 def test_the_guide_backs_up_a_standby_and_restores_on_the_writer(bridges):
@@ -182,7 +176,7 @@ def test_the_guide_backs_up_a_standby_and_restores_on_the_writer(bridges):
     VACUUM INTO on a standby gives a writable file. A restore through SQLite on the writer reaches the standby, even
     if the backup was made with `.backup`.
     """
-    one, two, _, _ = start_pair(bridges)
+    one, two, *both = start_pair(bridges)
     guide = (Path(__file__).parents[3] / "docs/guide/sqlite-failover.md").read_text()
     assert "sqlite3 app.db \"VACUUM INTO 'copy.db'\"" in guide
     copy, read_only = bridges.directory / "copy.db", back_up(two, bridges.directory / "sealed.db")
@@ -191,8 +185,10 @@ def test_the_guide_backs_up_a_standby_and_restores_on_the_writer(bridges):
     back_up(copy, one)
     wait_for_values(two, "first", "edited")
     back_up(read_only, one)
-    write(one, "INSERT INTO t VALUES ('second')")
-    wait_for_values(two, "first", "second")
+    both[0].wait_for_output("making app.db read-only")
+    write(writer_of(*both), "INSERT INTO t VALUES ('second')")
+    for path in (one, two):
+        wait_for_values(path, "first", "second")
     write(read_only, f"VACUUM INTO '{bridges.directory}/writable.db'")
     write(bridges.directory / "writable.db", "DELETE FROM t")
     assert saved(bridges.directory) == []
@@ -257,21 +253,6 @@ def test_a_failure_to_create_the_keyspace_releases_the_lock(bridges):
     )
     writer.wait_for_output("too few members")
     writer.wait_for_output("n1 writes")
-
-
-def test_a_command_that_leaves_wal_mode_gets_a_hint(bridges):
-    """The bridge prints a hint when its command fails to leave WAL mode.
-
-    SQLite itself only reports that the database is locked.
-    """
-    path = bridges.directory / "n1/app.db"
-    write(path, TABLE)
-    script = (
-        f"import sqlite3; sqlite3.connect({str(path)!r}, timeout=0).execute('PRAGMA journal_mode=DELETE')"
-    )
-    writer = bridges.start("n1", "sql", "keep", path, "--ttl", "1m", run=(sys.executable, "-c", script))
-    assert writer.process.wait(TIMEOUT_S) == 1
-    assert "must stay in WAL mode, so remove any other journal_mode" in writer.output
 
 
 @pytest.fixture

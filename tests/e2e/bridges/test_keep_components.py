@@ -12,7 +12,6 @@ import pytest
 from peernode import child_command
 from peernode.bridges.sql_keep.copies.history.reader import open_history
 from peernode.bridges.sql_keep.failover.roles import SqliteFailover
-from peernode.bridges.sql_keep.shared.base_image import chunk_ranges
 from peernode.bridges.sql_keep.shared.database import SqliteFile
 from peernode.bridges.sql_keep.shared.page_collections import PageMap, PageSet
 from peernode.bridges.sql_keep.shared.tamper_detection import FileTampered
@@ -36,22 +35,6 @@ def test_a_process_name_that_is_not_utf_8_does_not_hide_the_command(tmp_path, mo
         (tmp_path / f"{pid}/environ").touch()
     monkeypatch.setattr(child_command, "PROC_DIR", tmp_path)
     assert child_command.running_pids("mark", 7) == {7, 8}
-
-
-def test_a_chunk_is_verified_by_page_unless_it_is_unchanged_since_the_first_pass(tmp_path):
-    """A fingerprint hides neither a commit that is only in the WAL nor a write that bypassed SQLite."""
-    path = tmp_path / "a.db"
-    write(path, "CREATE TABLE t (a); INSERT INTO t VALUES (zeroblob(3000000)); CREATE TABLE u (a)")
-    with closing(SqliteFile(path)) as file:
-        file.use_wal()
-        write(path, "INSERT INTO u VALUES (1)")
-        with file.snapshot() as read:
-            _, unchanged, damaged, committed = chunk_ranges(file.page_count, file.page_bytes)
-            assert file.verified_range(unchanged, lambda _: b"not read") == b"".join(map(read, unchanged))
-            assert file.verified_range(committed, read) == b"".join(map(read, committed))
-            os.pwrite(file._file, b"damage", damaged.start * file.page_bytes + 100)
-            with pytest.raises(FileTampered):
-                file.verified_range(damaged, lambda it: file.verified(it, read(it)))
 
 
 @pytest.mark.long
@@ -135,7 +118,7 @@ def test_a_standby_asks_for_a_held_lock_only_after_it_has_changed():
     """Each attempt costs a round trip to the voters, so none is made while the same lease is still running."""
     node = Mock()
     node.acquire.side_effect = Conflict("held", retryable=True, details={"retry_ms": 3_600_000})
-    failover = SqliteFailover(Mock(node=node), Mock(), Mock(), Mock(), [], 2.0, 1.0, Mock())
+    failover = SqliteFailover(Mock(node=node), Mock(), Mock(), [], 2.0, 1.0, Mock())
     for version in "aaabbb":
         node.get.return_value.version = version
         assert failover._acquire() is None

@@ -36,7 +36,9 @@ def keep(daemons, monkeypatch):
     def start(daemon, name="app.db", **options):
         is_first = all(other.path.name != name for other in started)
         started.append(kept := KeptLedger(daemon, name, is_first=is_first, **options))
-        kept.bridge.wait_for_output(f"{daemon.name} writes" if is_first else "standby with")
+        kept.bridge.wait_for_output(
+            f"{daemon.name} writes" if is_first or "options" in options else "standby with"
+        )
         if is_first and options.get("has_command", True):
             kept.await_commits()
         with daemon.connect() as node:
@@ -178,6 +180,39 @@ def test_a_writer_without_a_command_refuses_commits_that_it_cannot_send(daemons,
         write(writer.path, "INSERT INTO entry VALUES ('refused')")
     standby.bridge.wait_for_output("b writes")
     assert standby.stored == {"first", "alone", "last"}
+
+
+@pytest.mark.parametrize("ending", ["the writer returns", "--take-over"])
+def test_no_standby_takes_over_from_an_application_that_outlasts_its_daemon(daemons, keep, ending):
+    """The standby's machine stops first, so the file stays writable, and its later commits must not be lost."""
+    writer, standby = (keep(daemon, ttl="2s", has_command=False) for daemon in start_three(daemons))
+    assert (standby.bridge.stop(), writer.daemon.terminate(), writer.bridge.stop()) == (0, 0, 0)
+    write(writer.path, "INSERT INTO entry VALUES ('late')")
+    standby.bridge.start()
+    wait_until(lambda: "start `sql keep` on a" in daemons.command("health", "--node", "b").stdout)
+    if ending == "--take-over":
+        assert standby.bridge.stop() == 0
+        keep(standby.daemon, has_command=False, options=("--take-over",)).bridge.wait_for_output("b writes")
+    else:
+        writer.daemon.start(listen=writer.daemon.address)
+        writer.bridge.start()
+        wait_until(lambda: "late" in standby.stored)
+    wait_until(lambda: "has no writer" not in daemons.command("health", "--node", "b").stdout)
+
+
+def test_no_standby_takes_over_after_a_second_signal(daemons, keep):
+    """The application commits until its lease ends. It goes on with those commits when its daemon is back."""
+    first, second = start_three(daemons, prefix=waiting_for(600))
+    writer, standby = keep(first, ttl="3s", last_commits="inf"), keep(second, ttl="3s")
+    first.process.send_signal(signal.SIGINT)
+    writer.bridge.wait_for_output("because the daemon is stopping")
+    first.process.send_signal(signal.SIGINT)
+    assert first.wait() == 130
+    wait_until(lambda: not writer.is_application_running)
+    wait_until(lambda: "has no writer" in daemons.command("health", "--node", "b").stdout)
+    first.start(listen=first.address)
+    standby.await_entries_of(writer)
+    assert saved(daemons.home) == []
 
 
 def test_a_lone_node_restarts_its_application(daemons, keep):

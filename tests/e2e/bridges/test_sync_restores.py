@@ -26,17 +26,11 @@ def test_a_restored_file_catches_up(bridges, is_running):
         changed = {f"k{number:03}": how} | {f"{how}{it}": "x" * 100 for it in range(60)}
         one.put(**changed)
         two.has(**rows | changed)
-        one(
-            "PRAGMA wal_checkpoint(TRUNCATE)"
-        )  # the WAL then has only some of the pages that the backup lacks
         one("DELETE FROM item WHERE id = ?", f"k14{number}")
         rows |= changed
         del rows[f"k14{number}"]
         two.has(**rows)
-        wal = one.path.with_name("a.db-wal")
-        wait_until(
-            lambda it=wal: not one("SELECT * FROM _pn_log") and not it.stat().st_size, TIMEOUT_S, "no WAL"
-        )
+        wait_until(lambda: not one("SELECT * FROM _pn_log"), TIMEOUT_S, "an empty change log")
         if not is_running:
             bridges.all[0].kill()
         restore_file(backup, one.path, how)

@@ -1,4 +1,4 @@
-"""Failover and `sql sync` keep a connection to the application's file. That must lose no commit in silence."""
+"""Failover and `sql sync` keep the journal mode of the application's file, and hold no connection to it."""
 
 import os
 import signal
@@ -6,7 +6,7 @@ import sqlite3
 import subprocess
 import sys
 import tempfile
-from contextlib import closing, contextmanager
+from contextlib import ExitStack, closing, contextmanager
 from pathlib import Path
 
 import pytest
@@ -37,14 +37,7 @@ for line in sys.stdin:
     print(flush=True)
 database.close()
 """
-COMMAND = """
-import signal, sqlite3, sys
-signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGTERM])
-database = sqlite3.connect(sys.argv[1])
-database.executescript("INSERT INTO sale VALUES ('second')")
-signal.sigwait([signal.SIGTERM])
-database.close()
-"""
+WAL = "PRAGMA journal_mode=WAL"
 CONTAINER = (
     'mount -t tmpfs none "$2" && touch "$2/app.db" && mount --bind "$1" "$2/app.db" && shift 2 && exec "$@"'
 )
@@ -98,24 +91,16 @@ class Shop:
         return (*mounting, sys.executable, "-c", script, self.inside)
 
     @contextmanager
-    def paused(self):
-        """Suspend the bridge when it is idle, and holds no lock that a writer would wait for."""
-        if self.kind == "sync":
-            wal = Path(f"{self.path}-wal")
-            wait_until(
-                lambda: not rows(self.path, "SELECT * FROM _pn_log") and not wal.stat().st_size, TIMEOUT_S
-            )
-        with closing(sqlite3.connect(self.path, timeout=TIMEOUT_S, isolation_level=None)) as database:
-            database.execute("BEGIN IMMEDIATE")
+    def suspended(self):
+        """Suspend the bridge at a moment when it has no connection and no lock."""
+
+        def try_to_suspend():
             self.bridge.process.send_signal(signal.SIGSTOP)
             os.waitpid(self.bridge.process.pid, os.WUNTRACED)
-        yield
-        self.bridge.process.send_signal(signal.SIGCONT)
+            is_free = f":{self.path.stat().st_ino} " not in Path("/proc/locks").read_text()
+            return is_free or self.bridge.process.send_signal(signal.SIGCONT)
 
-    @contextmanager
-    def suspended(self):
-        self.bridge.process.send_signal(signal.SIGSTOP)
-        os.waitpid(self.bridge.process.pid, os.WUNTRACED)
+        wait_until(try_to_suspend, TIMEOUT_S, "a bridge without a lock")
         yield
         self.bridge.process.send_signal(signal.SIGCONT)
 
@@ -155,207 +140,96 @@ def application(*command):
         yield process, execute
 
 
-# A second WAL
+def journal_mode(path):
+    return rows(path, "PRAGMA journal_mode")[0][0]
 
 
-@needs_mounts
+# The application's file
+
+
 @both_bridges
-def test_a_file_that_a_container_has_mounted_alone_is_refused(shop):
-    """The first start names the remedy, and leaves the file in its journal mode."""
-    with application(*shop.in_container(APPLICATION)):
-        assert "mount the file's directory" in shop.refusal()
-
-
-@needs_mounts
-@both_bridges
-def test_commits_of_a_container_that_starts_later_reach_the_file_and_the_replica(shop):
-    """The bridge reports the mount and closes the file, so that the application's last checkpoint works."""
+@pytest.mark.parametrize("mode", ["delete", "wal"])
+def test_a_closed_file_is_whole_by_itself(shop, mode):
+    """A job commits, closes its file and copies it. The bridge takes no part in that, even if it is suspended."""
+    write(shop.path, f"PRAGMA journal_mode={mode}")
     shop.start()
-    with application(*shop.in_container(APPLICATION)) as (_, execute):
-        execute(sale("second"))
-        shop.bridge.wait_for_output("replication pauses")
-        shop.await_problem("mount the file's directory")
-        execute(sale("third"))
-    shop.await_replica("first", "second", "third")
-    wait_until(lambda: not shop.problems(), TIMEOUT_S)
-
-
-@needs_mounts
-@both_bridges
-def test_the_wal_of_a_killed_container_is_saved(shop):
-    """Its commits are in a saved database, which `health` names until it is moved away."""
-    shop.start()
-    with application(*shop.in_container(APPLICATION)) as (process, execute):
-        execute(sale("second"))
-        shop.bridge.wait_for_output("replication pauses")
-        execute(sale("third"))
-        process.kill()
-    shop.await_problem("lacks the last commits")
-    (copy,) = saved(shop.bridges.directory)
-    assert sales(copy) == {"first", "second", "third"}
-    copy.unlink()
-    wait_until(lambda: not shop.problems(), TIMEOUT_S)
-
-
-@needs_mounts
-@pytest.mark.parametrize("kind", ["keep"])
-def test_a_command_that_mounts_only_the_file_is_stopped_with_its_commits_in_the_file(shop):
-    """Failover exits with the remedy."""
-    bridge = shop.launch(run=shop.in_container(COMMAND))
-    assert bridge.process.wait(TIMEOUT_S) == 2
-    assert "mount the file's directory" in bridge.output
-    assert sales(shop.path) == {"first", "second"}
-
-
-@pytest.mark.long(except_for=["keep"])
-@both_bridges
-def test_a_second_wal_is_recognized_by_its_locks(shop):
-    """A hard link stands for a container whose mounts the bridge cannot see."""
-    shop.start()
-    shop.inside.hardlink_to(shop.path)
-    shop.await_problem("has a hard link")
-    with application(sys.executable, "-c", APPLICATION, shop.inside) as (_, execute):
-        execute(sale("second"))
-        shop.await_problem("through a mount or a link")
-        shop.bridge.wait_for_output("replication pauses")
-    shop.await_replica("first", "second")
-
-
-@needs_mounts
-@pytest.mark.long(except_for=["keep"])
-@both_bridges
-def test_a_container_that_has_ended_before_the_next_search_is_reported(shop):
-    """It mounts the file, commits and ends while the bridge is suspended in a wait, so no process shows it."""
-    shop.start()
-    script = "import sqlite3, sys; sqlite3.connect(sys.argv[1]).executescript('PRAGMA user_version=7')"
-
-    def is_reported():
+    expected = ["first"]
+    for name in "abc":
+        expected.append(name)
         with shop.suspended():
-            subprocess.run(shop.in_container(script), check=True)
-        return "lost with its container" in shop.problems()
-
-    wait_until(is_reported, TIMEOUT_S)
-
-
-# A file that is renamed into place
+            write(shop.path, sale(name))
+            assert shop.is_copy_whole(*expected)
+        shop.await_replica(*expected)
+    assert journal_mode(shop.path) == mode
 
 
-def compact(path):
-    write(path, f"VACUUM INTO '{path}.new'")
-    Path(f"{path}.new").rename(path)
-
-
-@pytest.mark.parametrize("kind", ["keep"])
-def test_failover_saves_and_reports_a_compacted_file_with_its_later_commits(shop):
-    """The application's connection was open until the rename, and it commits before the bridge notices."""
+@needs_mounts
+@both_bridges
+def test_a_container_may_mount_a_file_with_a_rollback_journal_alone(shop):
+    """Each of its commits has a connection and a container of its own."""
     shop.start()
-    with application(sys.executable, "-c", APPLICATION, shop.path) as (_, execute):
-        execute(sale("second"))
-        wait_until(lambda: shop.is_copy_whole("first", "second"), TIMEOUT_S, "a checkpoint")
-        assert shop.bridges.command("sql", "status").returncode == 0  # the bridge has ended its step
-    with shop.paused():
-        compact(shop.path)
+    script = "import sqlite3, sys; sqlite3.connect(sys.argv[1], timeout=30).executescript({!r})"
+    for name in "abc":
+        subprocess.run(shop.in_container(script.format(sale(name))), check=True)
+    shop.await_replica("first", *"abc")
+
+
+@both_bridges
+def test_a_commit_over_attached_files_is_atomic(shop):
+    """The application is killed after SQLite has written its own file, but before the commit point."""
+    write(other := shop.path.with_name("other.db"), "CREATE TABLE sale (id)")
+    shop.start()
+    sql = f"ATTACH '{other}' AS other; BEGIN; {sale('torn')} INSERT INTO other.sale VALUES ('torn');"
+    filler = "".join(f"CREATE TABLE {it}.filler AS SELECT randomblob(500000);" for it in ("main", "other"))
+    with application(sys.executable, "-c", APPLICATION, shop.path) as (process, execute):
+        execute(f"PRAGMA cache_size=5; {sql} {filler}")
+        assert Path(f"{shop.path}-journal").exists()  # only rollback journals can share a super-journal
+        process.kill()
+    write(shop.path, sale("later"))
+    shop.await_replica("first", "later")
+    assert sales(other) == set()
+
+
+@both_bridges
+@pytest.mark.parametrize("mode", ["delete", pytest.param("wal", marks=pytest.mark.long)])
+def test_a_file_can_be_compacted_by_a_rename(shop, mode):
+    """Commits to the new file are replicated, and nothing is saved or reported, because no row is missing."""
+    write(shop.path, f"PRAGMA journal_mode={mode}")
+    shop.start()
+    with shop.suspended():
+        write(shop.path, f"{sale('second')} VACUUM INTO '{shop.path}.new'")
+        Path(f"{shop.path}.new").rename(shop.path)
         write(shop.path, sale("third"))
-    shop.await_problem("use VACUUM or `.restore`")
-    named = Path(shop.problems().split("take what you need from ")[1].split(",")[0])
-    assert sales(named) == {"first", "second", "third"}
-    assert rows(named, "PRAGMA integrity_check") == [("ok",)]
-
-
-@pytest.mark.parametrize("kind", ["sync"])
-def test_sync_keeps_the_old_wal_from_a_compacted_file(shop):
-    """The file is renamed into place before the bridge could empty the WAL."""
-    shop.start()
-    with shop.paused():
-        write(shop.path, sale("second"))
-        compact(shop.path)
-    shop.await_replica("first", "second")
-    write(shop.path, sale("third"))
     shop.await_replica("first", "second", "third")
     assert rows(shop.path, "PRAGMA integrity_check") == [("ok",)]
     assert saved(shop.bridges.directory) == []
 
 
-@pytest.mark.parametrize("kind", ["sync"])
-def test_sync_saves_and_reports_a_compacted_file_that_was_written_with_the_old_wal(shop):
-    """The damage happens before the bridge can act, so it keeps the file as it was renamed."""
-    shop.start()
-    with shop.paused():
-        write(shop.path, sale("second"))
-        compact(shop.path)
-        write(shop.path, "PRAGMA user_version = 1")
-    shop.await_problem("is damaged")
-    (copy,) = saved(shop.bridges.directory)
-    assert sales(copy) == {"first", "second"}
+# A second WAL
 
 
-# Checkpoints
-
-
+@needs_mounts
 @both_bridges
-def test_a_closed_file_becomes_complete_and_its_wal_is_reused(shop):
-    """`cp` gets every sale, and the WAL does not grow, although the application never runs a checkpoint."""
+def test_a_file_in_wal_mode_that_a_container_has_mounted_alone_is_refused(shop):
+    """The first start names the remedy."""
+    write(shop.path, WAL)
+    with application(*shop.in_container(APPLICATION)):
+        assert "mount the file's directory" in shop.refusal()
+
+
+@pytest.mark.long(except_for=["sync"])
+@both_bridges
+def test_replication_waits_while_a_program_has_a_second_wal(shop):
+    """A hard link stands for a container whose mounts the bridge cannot see."""
+    write(shop.path, WAL)
     shop.start()
-    names, sizes = ["first"], []
-    for number in range(8):
-        names.append(str(number))
-        write(shop.path, f"PRAGMA wal_autocheckpoint=0; {sale(number)}")
-        wait_until(lambda: shop.is_copy_whole(*names), TIMEOUT_S, "a checkpoint")
-        sizes.append(Path(f"{shop.path}-wal").stat().st_size)
-    shop.await_replica(*names)
-    assert (
-        shop.kind == "sync" or sizes[-1] < 4 * sizes[0]
-    )  # `sql sync` truncates it, between writes of its own
-
-
-@pytest.mark.parametrize("kind", ["keep"])
-def test_checkpoints_of_failover_fail_no_transaction_of_a_busy_application(shop):
-    """Short connections without a busy timeout commit without a pause, and the WAL is still reset."""
-    shop.start()
-    write(shop.path, "CREATE TABLE log (a); INSERT INTO log VALUES (0)")
-    salts = set()
-
-    def commit():
-        for _ in range(100):
-            with closing(sqlite3.connect(shop.path, timeout=0)) as database:
-                database.executescript(
-                    "PRAGMA wal_autocheckpoint=0; PRAGMA synchronous=OFF; "
-                    "BEGIN; SELECT * FROM sale; UPDATE log SET a = randomblob(9000); COMMIT"
-                )
-        with Path(f"{shop.path}-wal").open("rb") as wal:
-            salts.add(wal.read(24)[16:])
-
-    while len(salts) < 3:
-        commit()
-        assert Path(f"{shop.path}-wal").stat().st_size < 200 << 20
-    write(shop.path, sale("second"))
+    shop.inside.hardlink_to(shop.path)
+    with ExitStack() as stack:
+        with shop.suspended():
+            _, execute = stack.enter_context(application(sys.executable, "-c", APPLICATION, shop.inside))
+            execute(sale("second"))
+        shop.bridge.wait_for_output(" directory")
     shop.await_replica("first", "second")
-
-
-@both_bridges
-def test_a_read_before_the_checkpoint_is_no_alarm(shop):
-    """A nightly `tar` or `rsync` reads the file at any moment. The later hard link shows that reports are current."""
-    shop.start()
-    with shop.paused():
-        write(shop.path, sale("second"))
-        assert not shop.is_copy_whole("first", "second")
-    shop.await_replica("first", "second")
-    shop.path.with_name("link.db").hardlink_to(shop.path)
-    shop.await_problem("has a hard link")
-    assert shop.problems().count(str(shop.path)) == 1
-
-
-@pytest.mark.long
-@both_bridges
-def test_a_transaction_over_an_attached_file_is_reported(shop):
-    """In WAL mode, a crash can commit it in only one of the files."""
-    shop.start()
-    write(other := shop.bridges.directory / "n3/archive.db", "CREATE TABLE archive (id)")
-    with application(sys.executable, "-c", APPLICATION, shop.path) as (_, execute):
-        execute(
-            f"ATTACH '{other}' AS other; BEGIN IMMEDIATE; {sale('second')} INSERT INTO archive VALUES (1)"
-        )
-        shop.await_problem("app.db and archive.db at once")
 
 
 # What the start refuses or says
@@ -369,7 +243,7 @@ def test_a_user_whose_wal_the_owner_could_not_write_is_refused(kind):
     with tempfile.TemporaryDirectory() as name, daemons_in(home := Path(name)) as daemons:
         os.chown(home, 4242, 4242)
         daemons("a").start(prefix=user)
-        write(path := home / "app.db", SCHEMA)
+        write(path := home / "app.db", f"{SCHEMA}; {WAL}")
         os.chown(path, 65534, 4242)
         path.chmod(0o660)
         command = [*user, *PEERNODE, "sql", kind, path, *OPTIONS[kind]]
@@ -381,16 +255,11 @@ def test_a_user_whose_wal_the_owner_could_not_write_is_refused(kind):
 
 
 @both_bridges
-def test_the_dotfile_vfs_is_refused_and_later_reported(shop):
-    """Its lock is visible only during a transaction, so the switch to WAL mode also names it."""
+def test_the_dotfile_vfs_is_refused(shop):
+    """Its lock is visible only during a transaction."""
     with closing(sqlite3.connect(f"file:{shop.path}?vfs=unix-dotfile", uri=True)) as database:
         database.execute("BEGIN IMMEDIATE")
         assert "default VFS" in shop.refusal()
-    shop.launch().wait_for_output(STARTED[shop.kind])
-    assert "attached databases is no longer atomic" in shop.bridge.output
-    assert "neither set another journal_mode nor use the unix-dotfile VFS" in shop.bridge.output
-    Path(f"{shop.path}.lock").mkdir()
-    shop.await_problem("default VFS")
 
 
 @pytest.mark.parametrize("kind", ["keep"])

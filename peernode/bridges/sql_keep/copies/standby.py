@@ -12,10 +12,9 @@ import os
 import sqlite3
 import time
 from collections.abc import Callable
-from contextlib import nullcontext, suppress
+from contextlib import suppress
 from pathlib import Path
 
-from ....client import PeernodeError
 from ....limits import SENT_VERSIONS_SAVED_MAX
 from ....system.atomic_files import SECTOR_BYTES, overwrite_sector, replace_file
 from ....system.boot_clock import boot_time_s
@@ -23,8 +22,8 @@ from ...main_loop import CopyHost, invalid_error
 from ...sqlite_damage import Verdict, judge_file
 from ..shared.database import SqliteFile
 from ..shared.file_permissions import RECEIVED_PERMISSIONS, FileOwner
-from ..shared.page_checksums import FileHead, FileSnapshot, PageChecksums, PageReader
-from ..shared.page_collections import PageSet
+from ..shared.page_checksums import FileHead, FileSnapshot, PageChecksums
+from ..shared.page_collections import PageMap, PageSet
 from ..shared.page_fetcher import PageFetcher
 from ..shared.page_patch import PagePatch
 from ..shared.page_store import PageStore
@@ -35,6 +34,7 @@ from ..shared.sent_format import FENCE_CEILING, Bookmark, parse_bookmark
 from ..shared.sent_store import SentStore
 from ..shared.tamper_detection import FileTampered, QuietPeriod
 from ..shared.transfer import Transfer, TransferCancelled
+from ..shared.wal import DatabaseBusy
 from .history.recorder import HistoryRecorder
 
 AUDIT_INTERVAL_S = 1.0
@@ -92,15 +92,6 @@ class LocalCopy:
         self._owner = f"{bridge.cluster_id} {bridge.keyspace}"
         self._snapshots: list[FileSnapshot] = []
         """The published snapshot that the file last matched, and the next one if an update was in progress."""
-        self._salt, self._frames = "", 0
-        """The salt and frame count of the WAL when the copy's state file was last written."""
-        self._is_checkpointed = False
-        """Whether the WAL frames that the state file counts are checkpointed, so the next commit resets the WAL."""
-        self.on_rejection: Callable[[Path, str], None] = lambda _saved, _problem: None
-        """A callback that runs after a file that had replaced the writer's database was rejected and moved aside.
-
-        It receives that file's new path and a problem message.
-        """
         self.on_lost_commits: Callable[[Path], None] = lambda _saved: None
         """A callback that receives the file in which a former writer has saved commits that its successor lacks."""
         self._has_own_snapshots = False
@@ -122,8 +113,6 @@ class LocalCopy:
         """
         self.at_ms = 0
         """When the writer published the version that the local file contains."""
-        self.published_head: FileHead | None = None
-        """The last version that this node published as the writer."""
         self._followed_head: FileHead | None = None
         self.superseded_path: Path | None = None
         """Where the cluster's version was saved, until the local changes that replace it are published."""
@@ -200,12 +189,9 @@ class LocalCopy:
             time.sleep(0.05)
         with suppress(FileTampered):  # more may have happened meanwhile
             file.check()
-        head = self.published_head or self._followed_head
-        if self.is_source and (saved := self._save_unpublished()):
-            self._bridge.log(f"the last transactions of {name} were not replicated; they are in {saved}")
+        head = self._followed_head
         self.history.detach()
         moved = file.move_aside()
-        was_source = self.is_source
         self.is_source = False
         if (not head.is_whole and head.writer == self._writer_name) if head else not self._snapshots:
             if moved:
@@ -215,12 +201,6 @@ class LocalCopy:
             )
             file.refresh()
             return
-        if moved and was_source:
-            problem = (
-                f"{tampered} on the writer, so it lacks what was committed to the new file; "
-                "to compact or restore it, use VACUUM or `.restore`"
-            )
-            self.on_rejection(moved, problem)
         moved_text = f" The file found at its path is not used, and is now {moved}." if moved else ""
         self._bridge.log_state(  # as a state, so that the role is logged again when the file is back
             f"{tampered} while it was in use.{moved_text} The cluster's version takes its place; restart other "
@@ -228,58 +208,34 @@ class LocalCopy:
             f"sqlite3 {name} '.restore BACKUP'"
         )
 
-    def _save_unpublished(self) -> Path | None:
-        """Save the database as the application has left it, if the cluster lacks some of its transactions."""
-        file, head = self.file, self.published_head
-        if (unpublished := file.unpublished()) is None:
-            return None
-        read_wal, count = unpublished
+    def save_published(self, head: FileHead) -> Path:
+        """Save the cluster's version `head` next to the file, and return its path. Raises DatabaseBusy."""
+        with (
+            PagePatch(PageChecksums(), self.file.path) as patch,
+            PageFetcher(self._page_store, patch, self.file.on_progress) as fetcher,
+        ):
+            if not fetcher.fetch(head):
+                raise DatabaseBusy(f"the cluster's version of {self.file.path.name} is not on this node yet")
+            return self.file.save_copy(patch.read, head.pages)
 
-        def save(stored: PageReader) -> Path:
-            return file.save_copy(lambda number: read_wal(number) or stored(number), count)
-
-        if file.is_overwritten and head is not None and head.is_whole:
-            with (
-                suppress(PeernodeError) if self._bridge.is_stopped else nullcontext(),
-                PagePatch(PageChecksums(), file.path) as patch,
-                PageFetcher(self._page_store, patch, file.on_progress) as fetcher,
-            ):
-                if fetcher.fetch(head):
-                    return save(
-                        lambda number: (
-                            patch.read(number) if number <= head.pages else file.read_file_page(number)
-                        )
-                    )
-        return save(file.read_file_page)
+    def resume(self, checksums: PageChecksums, unpublished: PageSet) -> None:
+        """Open the file after a term as the writer, at whose end it had `checksums` and `unpublished` pages."""
+        self.refresh()
+        current = self.file.checksums
+        self.file.changed = PageSet(unpublished)
+        self.file.changed.update(PageMap(checksums.differences(current.of_range(range(1, len(current) + 1)))))
 
     def record_snapshots(self, *snapshots: FileSnapshot) -> None:
         """Record, in a file next to the database, which published versions it matches or is about to match."""
         if list(snapshots) != self._snapshots:
-            if self.file.salt not in ("", self._salt):
-                self.file.sync()  # `_fetch` recognizes a WAL that a power cut has shortened, but not an emptied one
-            self._salt, self._frames = self.file.salt, self.file.frames
             self._has_own_snapshots = self.is_source
-            self._write_sidecar(list(snapshots), is_checkpointed=False)
+            self._write_sidecar(list(snapshots))
         self._may_replace = True
 
-    def checkpoint(self) -> None:
-        """As the writer, copy the published commits from the WAL into the file, if that is due."""
-        if self.file.is_checkpoint_due and not self.file.changed:
-            self._write_sidecar(self._snapshots, is_checkpointed=True)
-            if not self.file.checkpoint() or self.file.changed:
-                self._write_sidecar(self._snapshots, is_checkpointed=False)
-
-    def release(self) -> None:
-        """Close the file. The next `follow` treats changes as if they were made while `sql keep` was not running."""
-        self.history.detach()
-        self.file.close()
-        self.is_source = False
-
-    def _write_sidecar(self, snapshots: list[FileSnapshot], *, is_checkpointed: bool) -> None:
+    def _write_sidecar(self, snapshots: list[FileSnapshot]) -> None:
         bookmark = self._sent_store.bookmark if self._sent_store else None
-        wal = {"salt": self._salt, "frames": self._frames, "checkpointed": is_checkpointed}
         progress = {"bookmark": bookmark.text if bookmark else "", "replaced": self.history.pages_since_image}
-        record = {"of": self._owner, "moments": snapshots, **wal, **progress}
+        record = {"of": self._owner, "moments": snapshots, **progress}
         record |= {"own": True} if self._has_own_snapshots else {}
         record |= {"saved": self._saved_names} if self._saved_names else {}
         content, temporary = json.dumps(record).encode().ljust(SECTOR_BYTES), Path(f"{self._sidecar}.new")
@@ -289,7 +245,6 @@ class LocalCopy:
             with replace_file(self._sidecar, temporary, mode=0o666, is_synced=False) as file:
                 file.write(content)
         self._snapshots = snapshots
-        self._is_checkpointed = is_checkpointed
         self._saved_bookmark = bookmark
 
     def follow(self, head: FileHead, *, quorum: bool = False) -> bool:
@@ -305,7 +260,6 @@ class LocalCopy:
             self.is_source = True
             return True
         self.is_source = False
-        self.published_head = None
         self.superseded_path = None
         is_held_back = self._would_go_back(head)
         self._report_saved_states()
@@ -411,21 +365,16 @@ class LocalCopy:
             keeps_local = judge_file(file.path, lambda: self._bridge.is_stopped).verdict != Verdict.DAMAGED
             if self._bridge.is_stopped:
                 return False
-        has_same_wal = was_writer and ancestor is None and self._has_same_wal
-        if has_same_wal and self._is_wal_shortened:
-            keeps_local = has_same_wal = False
-        if file.first_page and not has_same_wal:
-            file.use_wal()
         total = file.checksums.total
-        if not keeps_local and not has_same_wal:
+        if not keeps_local:
+            if file.first_page:
+                file.use_wal()
             file.set_read_only()
             file.refresh()
         with PagePatch(file.checksums, file.path) as patch:
             matched = self._fill_patch(patch, head, ancestor)
             if matched is None or matched.page_bytes != head.page_bytes or file.checksums.total != total:
                 return False
-            if has_same_wal and matched.snapshot == head.snapshot:
-                self._check_wal_explains(patch, head)
             if keeps_local:
                 return matched.snapshot == head.snapshot and self._keep_local_changes(patch, head)
             if ancestor is None and file.has_data:
@@ -478,42 +427,11 @@ class LocalCopy:
     def _has_unreplicated_commits(self, head: FileHead) -> bool:
         """Return whether a file that equals no known ancestor of `head` has this node's commits as a writer.
 
-        A file is also saved as a precaution, if a power cut has set it or its state file back, or if it equals a
+        A file is also saved as a precaution, if a power cut has set its state file back, or if it equals a
         version that is too old for `head` to list.
         """
         unlisted = {snapshot.total for snapshot in self._snapshots if not head.lists_term(snapshot.fence)}
-        return self._has_own_snapshots and not (
-            self._is_wal_shortened or self.file.checksums.total in unlisted
-        )
-
-    @property
-    def _is_wal_shortened(self) -> bool:
-        """Whether a power cut has removed published transactions from the WAL."""
-        return self.file.salt == self._salt and self.file.frames < self._frames
-
-    @property
-    def _has_same_wal(self) -> bool:
-        """Whether the WAL has every commit since this copy's state was last saved next to the database.
-
-        A reset adds 1 to the WAL's first salt.
-        """
-        if not self._salt or not (salt := self.file.salt):
-            return False
-        is_next = int(salt[:8], 16) == int(self._salt[:8], 16) + 1
-        return salt == self._salt or (self._is_checkpointed and is_next)
-
-    def _check_wal_explains(self, patch: PagePatch, head: FileHead) -> None:
-        """Raise FileTampered if the database was replaced by a backup while a killed writer's WAL remained.
-
-        That WAL has not been reset since `head` was published, so it must contain every page that SQLite has
-        changed since then.
-        """
-        in_wal = self.file.wal_pages()
-        if not all(number in in_wal for number in patch.checksums if number <= head.pages):
-            self.is_source = True
-            self.published_head = head
-            self.file.is_overwritten = True
-            self.file.check()
+        return self._has_own_snapshots and self.file.checksums.total not in unlisted
 
     def _replay(self, patch: PagePatch, ancestor: FileSnapshot, head: FileHead) -> bool:
         if self._page_store.has_sender and ancestor.fence != head.fence:
@@ -650,7 +568,7 @@ class LocalCopy:
         elif (
             current and current.fence == head.fence and current.records > saved_records + BOOKMARK_LAG_RECORDS
         ):
-            self._write_sidecar([head.snapshot], is_checkpointed=False)
+            self._write_sidecar([head.snapshot])
 
     def _read_sidecar(self) -> bool:
         """Load the copy's state from the file next to the database that has the suffix `-peernode`.
@@ -665,8 +583,6 @@ class LocalCopy:
             if sidecar["of"] != self._owner:
                 return False
             self._snapshots = [FileSnapshot(*moment) for moment in sidecar["moments"]]
-            self._salt, self._frames = sidecar.get("salt", ""), sidecar.get("frames", 0)
-            self._is_checkpointed = sidecar.get("checkpointed", False)
             self._has_own_snapshots = sidecar.get("own", False)
             self._saved_bookmark = parse_bookmark(sidecar.get("bookmark", ""))
             self._saved_names = [*map(str, sidecar.get("saved", ()))]

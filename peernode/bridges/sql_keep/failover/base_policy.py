@@ -4,10 +4,11 @@ from __future__ import annotations
 
 from ....limits import BASE_IMAGE_CHANGE_BYTES_MIN, BASE_IMAGE_FILE_BYTES_MIN
 from ...main_loop import Bridge
+from ..passive.reader import PassiveFile
 from ..shared.base_image import unshared_bytes
-from ..shared.database import SqliteFile
 from ..shared.page_checksums import FileHead
 from ..shared.page_store import PageStore
+from ..shared.wal import DatabaseBusy
 
 LOG_COST_RATIO = 16
 """About how many bytes of a blob can be replicated for the CPU time of one byte in the page log."""
@@ -29,15 +30,24 @@ class BasePolicy:
     Methods ask the daemon only if the sizes leave a choice.
     """
 
-    def __init__(self, bridge: Bridge, file: SqliteFile, page_store: PageStore) -> None:
+    def __init__(self, bridge: Bridge, file: PassiveFile, page_store: PageStore) -> None:
         self._bridge = bridge
         self._file = file
         self._page_store = page_store
 
-    def suits_changes(self, head: FileHead) -> bool:
-        """Return whether the file's new changes are cheaper to publish as a full copy than through the log."""
+    def suits_changes(self, head: FileHead, changed_pages: int) -> bool:
+        """Return whether the file's new changes are cheaper to publish as a full copy than through the log.
+
+        Only a full copy can change the page size. Raises DatabaseBusy if it is needed for that, and not possible.
+        """
         checksums, page_bytes = self._file.checksums, self._file.page_bytes
-        changed_bytes = len(self._file.changed) * page_bytes
+        if head.is_whole and page_bytes != head.page_bytes:
+            if not self._is_possible():
+                raise DatabaseBusy(
+                    "a new page size can be sent only while a majority of the voters can store blobs"
+                )
+            return True
+        changed_bytes = changed_pages * page_bytes
         if (
             len(checksums) * page_bytes < BASE_IMAGE_FILE_BYTES_MIN
             or changed_bytes < BASE_IMAGE_CHANGE_BYTES_MIN

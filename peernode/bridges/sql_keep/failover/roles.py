@@ -3,6 +3,9 @@
 The user's command runs, and the file accepts writes, only while the lease is valid. A watchdog process terminates
 the command in time even if this process stalls. A daemon that stops on purpose first lets the writer end the command,
 publish the last commits and release the lock. See features/writer_handover.py for the daemon's side.
+
+A writer *reserves* its role when a planned stop begins, and gives that up only with its final version: the
+application has ended or the file is sealed, and everything is published. No standby takes over meanwhile.
 """
 
 from __future__ import annotations
@@ -18,6 +21,7 @@ from contextlib import closing, contextmanager, suppress
 from pathlib import Path
 from typing import Any
 
+from ....bridge_reports import Report
 from ....child_command import (
     LEASE_GRACE_S,
     CommandWatchdog,
@@ -37,18 +41,19 @@ from ....limits import (
 from ....system.boot_clock import boot_time_s
 from ....text.progress import ProgressBar
 from ...main_loop import Bridge, invalid_error, read_reports, shortened
-from ...sqlite_access import MOUNT_REMEDY
-from ...sqlite_sharing import SecondWal, SharingGuard
+from ...sqlite_sharing import SharingCheck
 from ..copies.standby import LocalCopy
 from ..shared.checksum_query import ready_applications, refresh_reports
 from ..shared.database import SqliteFile
 from ..shared.page_checksums import MAGIC, FileHead, has_page_trailer, page_bytes_of
-from ..shared.page_store import HEAD_KEY, PageStore
+from ..shared.page_store import HEAD_KEY, JOURNAL_KEY, RESERVED_KEY, PageStore
 from ..shared.preconditions import exclusive_use
 from ..shared.reporter import Reporter
-from ..shared.tamper_detection import FileTampered, QuietPeriod, lstat_or_none
+from ..shared.tamper_detection import FileTampered, lstat_or_none
 from ..shared.transfer import Transfer
+from .sealing import connect, seal, unseal
 from .writer import PageShipper
+from .writer_file import WriterFile
 
 TRANSIENT_ERRORS = (OSError, sqlite3.OperationalError)
 """The errors after which `sql keep` retries, such as a full disk or a locked file."""
@@ -90,6 +95,7 @@ def keep(
     bar: ProgressBar,
     *,
     may_discard: bool,
+    may_take_over: bool,
     history_s: float,
 ) -> int:
     """Run `sql keep` with failover, until it is stopped or `command` exits.
@@ -99,12 +105,12 @@ def keep(
     path = Path(bridge.location)
     with suppress(OSError), path.open("rb") as file:  # `exclusive_use` reports a file that cannot be read
         check_page_format(path, file.read(1 << 16))
-    with closing(SharingGuard(bridge, starts_application=bool(command))) as guard:
-        guard.refuse_hazards()
-        with exclusive_use(path, command):
-            page_store = PageStore(bridge.node, bridge.keyspace)
-            local = LocalCopy(bridge, SqliteFile(path), page_store, may_discard, history_s)
-            return SqliteFailover(bridge, local, guard, page_store, command, ttl_s, stop_timeout_s, bar).run()
+    SharingCheck(path).refuse_first_use(starts_application=bool(command))
+    with exclusive_use(path, command):
+        page_store = PageStore(bridge.node, bridge.keyspace)
+        local = LocalCopy(bridge, SqliteFile(path), page_store, may_discard, history_s)
+        failover = SqliteFailover(bridge, local, page_store, command, ttl_s, stop_timeout_s, bar)
+        return failover.run(may_take_over=may_take_over)
 
 
 def check_page_format(path: Path, start: bytes) -> None:
@@ -131,7 +137,6 @@ class SqliteFailover:
         self,
         bridge: Bridge,
         local: LocalCopy,
-        guard: SharingGuard,
         page_store: PageStore,
         command: list[str],
         ttl_s: float | None,
@@ -143,7 +148,6 @@ class SqliteFailover:
         self._page_store = page_store
         self._local = local
         self._file = local.file
-        self._guard = guard
         self._command = command
         self._stop_warning = STOP_RESTARTS if command else STOP_ENDS_WRITES
         self._ttl_s = ttl_s or KEEP_TTL_MS_DEFAULT / 1000
@@ -155,12 +159,16 @@ class SqliteFailover:
         self._stop_timeout_s = stop_timeout_s
         self._held: tuple[str | None, float] = None, -math.inf
         """The version of the lock at the last refusal, and the time until which its lease lasts at least."""
-        self._has_lost_lease = False
+        self._has_lost_lease = self._may_take_over = False
+        self._has_handed_over = False
+        """Whether the file was sealed under an application that may still run, and has no new writer yet."""
+        self._keeps_wal = True
+        """Whether the application's journal mode is WAL."""
+        self._writing: WriterFile | None = None
         self._exit_code: int | None = None
         """The exit code of the user's command, once it has exited on its own."""
         self._shipper: PageShipper | None = None
         """Publishes pages while this node is the writer. It is None until the database file exists."""
-        self._new_file: QuietPeriod | None = None
         self._losses_s: deque[float] = deque(maxlen=100)
         self._replacements_s: deque[float] = deque(maxlen=REPLACEMENTS_MAX)
         self._role = "copy"
@@ -169,47 +177,55 @@ class SqliteFailover:
         self._writer_lease: Lease | None = None
         """The lease under which pages are being published. Its expiry cancels the transfer."""
         self._file.on_progress = self._report_progress
-        self._file.on_switch = guard.announce_wal_mode
-        local.on_rejection = guard.note_saved
         local.on_lost_commits = lambda saved: bridge.state.report_lost(shortened(str(saved)))
-        self._has_logged_reread = False
 
-    def run(self) -> int:
-        """Run until this process is stopped or the user's command exits. Return the exit code."""
+    def run(self, *, may_take_over: bool) -> int:
+        """Run until this process is stopped or the user's command exits. Return the exit code.
+
+        With `may_take_over`, the first takeover does not wait for the final version of a writer that has stopped.
+        """
+        self._may_take_over = may_take_over
         try:
-            while not self._bridge.is_stopped and self._exit_code is None:
+            while not self._is_ending:
                 # The next `refresh` handles tampering.
-                with (
-                    self._bridge.tolerating(*TRANSIENT_ERRORS),
-                    suppress(FileTampered),
-                    self._guard.giving_way(),
-                ):
-                    self._prepare_first_file()
-                    self._local.refresh()
+                with self._bridge.tolerating(*TRANSIENT_ERRORS), suppress(FileTampered):
+                    self._has_data()
                     self._check_replacements()
                     self._publish_status("copy")
                     if self._ensure_keyspace() and (lease := self._run_standby()) is not None:
                         self._take_over(lease)
-            with suppress(*TRANSIENT_ERRORS, FileTampered, PeernodeError):
-                self._local.refresh()
-                self._file.set_read_only(False)  # leave an ordinary, writable database behind
+            if self._file.first_page and not self._has_handed_over:
+                with suppress(*TRANSIENT_ERRORS, FileTampered, PeernodeError):
+                    self._local.refresh()
+                    unseal(self._file, keeps_wal=self._keeps_wal, may_replace=False)
         finally:
             self._local.history.close()
             self._file.close()
             self._reporter.close()
         return self._bridge.exit_code if self._bridge.is_stopped else self._exit_code or 0
 
-    def _prepare_first_file(self) -> None:
-        """Switch a large file to WAL mode before it is first read, if the cluster has no version to compare it with.
+    @property
+    def _is_stopping(self) -> bool:
+        return self._bridge.is_stopped or self._bridge.state.is_daemon_stopping
 
-        The switch would otherwise cause a second read, and the first one would block the application's writes.
+    @property
+    def _is_ending(self) -> bool:
+        return self._bridge.is_stopped or self._exit_code is not None
+
+    def _has_data(self) -> bool:
+        """Read the file's changes, and return whether it has data.
+
+        A large file is not read while the cluster has no version to compare it with, because SQLite's read lock would
+        block the application's commits.
         """
         status = None if self._file.first_page else lstat_or_none(self._file.path)
-        if status is None or status.st_size < BASE_IMAGE_FILE_BYTES_MIN:
-            return
-        if not self._bridge.has_keyspace("coordinated") or self._page_store.head() is None:
-            with suppress(sqlite3.DatabaseError, FileTampered):  # `refresh` handles these
-                self._file.use_wal()
+        is_large = status is not None and status.st_size >= BASE_IMAGE_FILE_BYTES_MIN
+        if is_large and (not self._bridge.has_keyspace("coordinated") or self._page_store.head() is None):
+            with suppress(sqlite3.DatabaseError), closing(connect(self._file.path)) as connection:
+                ((self._file.page_count,),) = connection.execute("PRAGMA page_count")
+                return True
+        self._local.refresh()
+        return self._file.has_data
 
     def _check_replacements(self) -> None:
         times_s = self._replacements_s
@@ -248,11 +264,7 @@ class SqliteFailover:
         with self._page_store.watch(HEAD_KEY) as heads:
             while not self._bridge.is_stopped:
                 head = self._page_store.head()
-                may_write = (
-                    self._may_be_first_writer(wait_until_s) if head is None else self._local.follow(head)
-                )
-                if head is not None and self._should_be_read_only(head):
-                    self._file.set_read_only()
+                may_write = self._may_be_first_writer(wait_until_s) if head is None else self._follow(head)
                 self._local.audit()
                 self._publish_status("copy")
                 is_due = may_write and boot_time_s() > max(
@@ -271,14 +283,23 @@ class SqliteFailover:
                         pass
         return None
 
+    def _follow(self, head: FileHead) -> bool:
+        """Update the file to the cluster's version, and return whether this node could be the next writer."""
+        self._keeps_wal = self._page_store.note(JOURNAL_KEY) is None
+        may_write = self._local.follow(head)
+        if self._should_be_read_only(head):
+            self._file.set_read_only()
+        if head.writer != self._bridge.name and not self._bridge.state.is_daemon_stopping:
+            self._has_handed_over = False
+        return not self._awaits_last_writer(head) and may_write
+
     def _may_be_first_writer(self, wait_until_s: float) -> bool:
         """Return whether this node may become the first writer of a keyspace that has no database yet.
 
         It may if its file has data. Otherwise it needs a command, must wait until `wait_until_s`, and no other node
         may report data.
         """
-        self._local.refresh()
-        if self._file.has_data:
+        if self._has_data():
             return True
         suffix = (
             f"; if there is none, {self._command[0]} starts on this machine in {FIRST_FILE_WAIT_S:g} s"
@@ -288,12 +309,7 @@ class SqliteFailover:
         self._bridge.log_state(f"waiting for a node that has {self._name}{suffix}")
         if not self._command or time.monotonic() < wait_until_s:
             return False
-        others = (
-            report
-            for report in read_reports(self._node, "keep")
-            if report["keyspace"] == self._bridge.keyspace
-        )
-        return all(report["pages"] <= 1 for report in others)
+        return all(report["pages"] <= 1 for report in self._other_reports())
 
     def _should_be_read_only(self, head: FileHead) -> bool:
         """Return whether the local file should be made read-only while this node lacks the writer lock.
@@ -341,8 +357,6 @@ class SqliteFailover:
 
     def _take_over(self, lease: Lease) -> None:
         process_tree = ProcessTree()
-        self._shipper = None
-        self._new_file = None
         self._preference_due_s = -math.inf
         try:
             with (
@@ -353,77 +367,107 @@ class SqliteFailover:
                 self._bridge.state.send()
                 if self._bridge.state.is_daemon_stopping:
                     return
-                self._check_sharing()
                 head = self._page_store.head(quorum=True)
-                if head is not None and not self._local.follow(head, quorum=True):
+                if head is None and not (self._has_data() or self._command):
                     return
-                if head is None and not (self._file.has_data or self._command):
+                if head is not None and not self._is_next_writer(head):
                     return
-                if head is not None and self._should_yield(head):
-                    return
-                if head is not None or self._file.first_page:
-                    self._start_shipping(head, lease)
-                else:
-                    self._file.close()
-                with self._running_command(process_tree, watchdog, lease) as child:
-                    self._run_writer(lease, watchdog, child)
-                    self._stop_command(process_tree, child, lease, watchdog)
-                self._publish_last_commits(lease, watchdog)
+                with self._term(head, lease):
+                    with self._running_command(process_tree, watchdog, lease) as child:
+                        hands_over = self._run_writer(lease, watchdog, child)
+                        self._reserve_if_stopping()
+                        self._stop_command(process_tree, child, lease, watchdog)
+                    is_final = bool(self._command) or (hands_over and self._seal())
+                    self._publish_last_commits(lease, watchdog)
+                    if is_final and self._shipper is not None and self._shipper.is_current:
+                        self._shipper.reserve(False)
         except Conflict as conflict:
             self._bridge.log_state(f"this node is no longer the writer: {conflict.message}")
             if isinstance(conflict, LeaseExpired) or lease.left_s <= 0:
                 self._count_loss()
-        except FileTampered:
+        except FileTampered as tampered:
+            self._bridge.log_state(f"{tampered} while it was in use. The cluster's version takes its place")
+            self._local.is_source = False
             self._replacements_s.append(boot_time_s())
-        except SecondWal:
-            if not self._command:
-                raise
-            self._guard.rescue()
-            text = f"{self._name} cannot be replicated, because a program writes it through a mount of only this file"
-            raise invalid_error(text, MOUNT_REMEDY) from None
         finally:
             self._role = "copy"
             self._bridge.state.delay_stop("")
-            if self._local.is_source and not self._bridge.is_stopped and self._exit_code is None:
-                self._has_lost_lease = True
-                self._file.set_read_only()
+            self._become_standby()
 
-    def _check_sharing(self) -> None:
-        """Close the file and raise SecondWal if another program uses a separate WAL.
+    def _is_next_writer(self, head: FileHead) -> bool:
+        return (
+            self._local.follow(head, quorum=True)
+            and not self._awaits_last_writer(head, quorum=True)
+            and not self._should_yield(head, self._file.checksums.total)
+        )
 
-        Closing it lets that program checkpoint. A program that only holds a lock may be a reader, which is no reason
-        to stop the command.
-        """
-        if self._command and not self._guard.mounts:
-            return
+    def _awaits_last_writer(self, head: FileHead, *, quorum: bool = False) -> bool:
+        """Return whether another node has reserved the writer's role, and report a problem if it is not running."""
+        is_reserved = (
+            head.writer != self._bridge.name
+            and not self._may_take_over
+            and self._page_store.note(RESERVED_KEY, quorum=quorum) == head.writer.encode()
+        )
+        is_absent = is_reserved and head.writer not in (report["node"] for report in self._other_reports())
+        problem = (
+            f"{self._name} has no writer, because {head.writer} has stopped before it sent its last commits; "
+            f"start `sql keep` on {head.writer}, or give them up by running it here with --take-over"
+        )
+        self._bridge.warn("reserved", problem * is_absent)
+        return is_reserved
+
+    @contextmanager
+    def _term(self, head: FileHead | None, lease: Lease) -> Iterator[None]:
+        """Claim the cluster's version, and leave the file to the application during the block."""
+        self._writing = file = WriterFile(
+            self._bridge, self._local, lambda: self._shipper.head if self._shipper else None
+        )
         try:
-            self._guard.check()
-        except SecondWal:
-            self._local.release()
-            self._guard.let_go()
-            raise
+            if head is not None:
+                self._local.adopt_owner(quorum=True)
+                if head.writer != self._bridge.name:
+                    self._local.history.prepare_for_writes()
+                self._keeps_wal = self._page_store.note(JOURNAL_KEY, quorum=True) is None
+                self._start_shipping(file, head, lease)
+            unseal(self._file, keeps_wal=self._keeps_wal, may_replace=True)
+            file.begin()
+            self._reporter.file = file.reader
+            self._has_handed_over = self._may_take_over = False
+            yield
+        finally:
+            self._file.close()
+            file.end()
+            self._reporter.file, self._shipper = self._file, None
 
-    def _start_shipping(self, head: FileHead | None, lease: Lease) -> None:
-        check_page_format(self._file.path, self._file.first_page)
-        self._file.use_wal()
-        self._local.adopt_owner(quorum=True)
-        if head is not None and head.writer != self._bridge.name:
-            self._local.history.prepare_for_writes()
-        self._shipper = PageShipper(self._bridge, self._local, self._page_store, head, lease.fence)
-        self._file.set_read_only(False)
+    def _become_standby(self) -> None:
+        """Seal and reopen the file after a term or an attempt to begin one, unless this process is about to exit."""
+        file, self._writing = self._writing, None
+        if not self._local.is_source or self._is_ending:
+            return
+        self._has_lost_lease, self._has_handed_over = True, not self._command
+        if file is None:
+            self._file.set_read_only()
+            return
+        with suppress(OSError, sqlite3.Error):  # `_run_standby` tries again
+            seal(self._file.path)
+        self._local.resume(file.reader.checksums, file.unpublished)
+
+    def _start_shipping(self, file: WriterFile, head: FileHead | None, lease: Lease) -> None:
+        check_page_format(self._file.path, file.reader.first_page)
+        self._shipper = PageShipper(self._bridge, self._local, file, self._page_store, head, lease.fence)
 
     def _step(self, lease: Lease, *, is_last: bool = False) -> bool:
         """As the writer, replicate the file's new commits. Return whether there was something to do.
 
-        A missing file is left for the command to create, because many programs set up their schema only then. It is
-        opened when the command pauses, as the switch to WAL mode needs an exclusive lock.
+        A missing file is left for the command to create, because many programs set up their schema only then.
         """
-        if self._shipper is None and (status := lstat_or_none(self._file.path)) and status.st_size:
-            self._new_file = self._new_file or QuietPeriod(self._file.path)
-            if is_last or self._new_file.is_reached():
-                self._local.refresh()
-                if self._file.first_page:
-                    self._start_shipping(self._page_store.head(quorum=True), lease)
+        assert self._writing is not None
+        if is_last:
+            self._writing.await_snapshot()
+        else:
+            self._writing.refresh()
+        if self._shipper is None and self._writing.reader.first_page:
+            self._start_shipping(self._writing, self._page_store.head(quorum=True), lease)
         if self._shipper is None:
             return False
         if is_last:
@@ -436,22 +480,12 @@ class SqliteFailover:
         finally:
             self._writer_lease = None
         self._local.at_ms = self._shipper.head.at_ms
-        self._local.checkpoint()
-        self._explain_reread()
         return is_busy
-
-    def _explain_reread(self) -> None:
-        is_large = self._file.page_count * self._file.page_bytes >= BASE_IMAGE_FILE_BYTES_MIN
-        if self._file.reread_count and is_large and not self._has_logged_reread:
-            self._has_logged_reread = True
-            self._bridge.log(
-                f"read all of {self._name} again, because its WAL was reset before it was replicated; the "
-                "application's wal_checkpoint(TRUNCATE) causes such reads and waits for them, so use PASSIVE"
-            )
 
     def _run_writer(
         self, lease: Lease, watchdog: CommandWatchdog, child: subprocess.Popen[bytes] | None
-    ) -> None:
+    ) -> bool:
+        """Publish the application's commits until the term should end. Return whether to hand the role over."""
         runs = f"; {self._command[0]} runs on this machine" if self._command else ""
         state = f"{self._bridge.name} writes {self._name} (fencing token {lease.fence}){runs}"
         self._bridge.log_state(state)
@@ -461,31 +495,41 @@ class SqliteFailover:
         def may_maintain() -> bool:
             self._check_may_write(lease, watchdog)
             self._publish_status("writes")
-            is_ending = self._bridge.is_stopped or self._bridge.state.is_daemon_stopping
-            return not is_ending and (child is None or child.poll() is None)
+            return not self._is_stopping and (child is None or child.poll() is None)
 
         while not self._bridge.is_stopped:
             code = None if child is None else child.poll()
-            self._check_sharing()
             self._check_may_write(lease, watchdog)
             if code is not None:
                 self._exit_code = shell_exit_code(code)
                 self._bridge.log(f"{self._command[0]} exited with code {self._exit_code}")
-                if code and self._shipper is not None:
-                    self._bridge.log(
-                        'if the application has failed with "database is locked": '
-                        f"{self._name} must stay in WAL mode, so remove "
-                        "any other journal_mode, and locking_mode=EXCLUSIVE, from the application's settings"
-                    )
-                return
+                return True
             is_daemon_stopping = self._bridge.state.is_daemon_stopping
+            is_reserved = self._reserve_if_stopping()
             if is_daemon_stopping and self._begin_handover():
-                return
+                return True
             if self._publish(lease, may_maintain):
                 self._bridge.log_state(state)
-                self._bridge.state.delay_stop("" if is_daemon_stopping else self._stop_warning)
-                if self._shipper is not None and self._should_yield(self._shipper.head):
-                    return
+                self._bridge.state.delay_stop("" if is_reserved else self._stop_warning)
+                if self._writing is not None and self._writing.is_sealed:
+                    self._bridge.log(
+                        f"{self._name} was restored from a read-only copy; the next writer makes it writable"
+                    )
+                    return True
+                if self._shipper and self._should_yield(
+                    self._shipper.head, self._reporter.file.checksums.total
+                ):
+                    return True
+        return self._has_standby()
+
+    def _reserve_if_stopping(self) -> bool:
+        """Reserve the writer's role if a planned stop has begun. Return whether the stop can lose no commit now."""
+        if self._is_stopping:
+            with suppress(PeernodeError):  # without a majority, the stop is like a crash
+                if self._shipper is not None:
+                    self._shipper.reserve()
+                return True
+        return False
 
     def _begin_handover(self) -> bool:
         """Return whether to give up the writer's role because the daemon is stopping.
@@ -496,21 +540,27 @@ class SqliteFailover:
         if self._command:
             self._bridge.log_state(f"stopping {self._command[0]}, because {STOP_CAUSE}")
             return True
-        if not (self._has_standby() and self._bridge.state.confirm_stop()):
-            return False
-        self._bridge.log_state(f"making {self._name} read-only, because {STOP_CAUSE}")
+        return self._has_standby() and self._bridge.state.confirm_stop()
+
+    def _seal(self) -> bool:
+        """Make the file read-only for a handover, and return whether that has succeeded."""
+        self._bridge.log_state(f"making {self._name} read-only, so that another node can take over")
         with self._bridge.tolerating(*TRANSIENT_ERRORS):  # the last commits are published all the same
-            self._file.set_read_only()
-        return True
+            seal(self._file.path)
+            self._has_handed_over = True
+        return self._has_handed_over
 
     def _has_standby(self) -> bool:
         with suppress(PeernodeError):  # the daemon has stopped
-            return any(
-                (report["keyspace"], report["role"]) == (self._bridge.keyspace, "copy")
-                and report["node"] != self._bridge.name
-                for report in read_reports(self._node, "keep")
-            )
+            return any(report["role"] == "copy" for report in self._other_reports())
         return False
+
+    def _other_reports(self) -> list[Report]:
+        return [
+            report
+            for report in read_reports(self._node, "keep")
+            if report["keyspace"] == self._bridge.keyspace and report["node"] != self._bridge.name
+        ]
 
     def _publish_last_commits(self, lease: Lease, watchdog: CommandWatchdog) -> None:
         """Publish what the application has left. Retry after temporary errors while a stopping daemon waits."""
@@ -523,14 +573,14 @@ class SqliteFailover:
         if not is_done:
             self._step(lease, is_last=True)
 
-    def _should_yield(self, head: FileHead) -> bool:
+    def _should_yield(self, head: FileHead, total: int) -> bool:
         """Return whether this writer, which runs no application, should hand over to a standby that can run one.
 
-        It does so only while its file equals the published version `head`.
+        It does so only while its file, with the checksum `total`, equals the published version `head`.
         """
         if self._command or boot_time_s() < self._preference_due_s:
             return False
-        if not head.is_whole or head.total != self._file.checksums.total:
+        if not head.is_whole or head.total != total:
             return False
         self._preference_due_s = boot_time_s() + PREFERENCE_CHECK_S
         with suppress(PeernodeError):  # the next check tries again
@@ -548,7 +598,6 @@ class SqliteFailover:
     def _check_may_write(self, lease: Lease, watchdog: CommandWatchdog) -> None:
         if lease.left_s <= 0 or watchdog.has_fired:
             raise LeaseExpired(EXPIRED)
-        self._file.check()
 
     def _publish(self, lease: Lease, may_maintain: Callable[[], bool] | None = None) -> bool:
         """Publish new transactions, or wait briefly if there are none. Return False after a temporary error.
@@ -564,10 +613,11 @@ class SqliteFailover:
                 is_busy = self._step(lease)
                 self._publish_status("writes")
                 if self._shipper is not None and may_maintain is not None:
+                    if self._shipper.is_current and not self._is_stopping:
+                        self._shipper.reserve(False)
                     self._shipper.maintain(may_maintain)
                 if not is_busy:
-                    with self._guard.idling():
-                        self._bridge.wait(POLL_S)
+                    self._bridge.wait(POLL_S)
                 is_done = True
         finally:
             self._node.timeout_s = timeout_s
@@ -664,13 +714,13 @@ class SqliteFailover:
 
     def _publish_status(self, role: str) -> None:
         self._role = role
-        self._guard.watch()
         self._reporter.publish()
 
     def _report_progress(self, transfer: Transfer) -> None:
         if self._writer_lease is not None and self._writer_lease.left_s <= 0:
             raise LeaseExpired(EXPIRED)
         self._reporter.report_progress(transfer)
+        self._reserve_if_stopping()
 
     def _describe(self) -> dict[str, Any]:
         return {

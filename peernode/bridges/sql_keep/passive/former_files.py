@@ -70,6 +70,14 @@ class FormerFiles:
                 self._inherited = {FileId(*file) for file in files}
 
     @property
+    def problem(self) -> str:
+        """What `health` says while a program writes to a former file, or else ""."""
+        return self.are_in_use * (
+            f"{self._path.name} was moved or replaced while a program had it open, whose commits are therefore not "
+            "sent; restart that program, and copy its latest rows from the old file"
+        )
+
+    @property
     def are_in_use(self) -> bool:
         return bool(self._descriptors or self._inherited)
 

@@ -14,9 +14,10 @@ from contextlib import suppress
 from itertools import islice
 from pathlib import Path
 
-from ...sqlite_locks import DESCRIPTORS_SEARCHED_MAX, SHARED_BYTES
+from ...sqlite_locks import SHARED_BYTES
 from .probes import Stamp
 
+DESCRIPTORS_SEARCHED_MAX = 1024
 RECHECK_S = 5.0
 """How long the list of a database's lock holders is cached while the database file is unchanged.
 

@@ -44,6 +44,11 @@ class Obstacle(Enum):
     def awaited(self, name: str) -> str:
         return self.value[0].replace("FILE", name)
 
+    def problem(self, name: str) -> str:
+        return (
+            f"the copies of {name} are behind: its changes wait for {self.awaited(name)}; {self.remedy(name)}"
+        )
+
     def remedy(self, name: str) -> str:
         return self.value[1].replace("FILE", name)
 

@@ -9,11 +9,12 @@ from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
 
+from ...file_times import is_recent
 from ...sqlite_locks import CHECKPOINT_BYTE, RESERVED_BYTE, SHARED_BYTES, lock_on
 from ..shared.page_checksums import CHANGE_COUNTER_OFFSET, flags_of
 from ..shared.tamper_detection import TruncationTripwire, is_same_file
 from .obstacles import NoSnapshot, Obstacle
-from .probes import HEADER_BYTES, Stamp, generation_of, is_recent, open_existing, opened
+from .probes import HEADER_BYTES, Stamp, generation_of, open_existing, opened
 from .wal_reader import CheckpointProgress, WalEnd, WalEndFinder, WalFile
 
 WAL_READ_VERSION = b"\2"

@@ -5,18 +5,15 @@ from __future__ import annotations
 import fcntl
 import os
 import struct
-import time
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import NamedTuple
 
+from ...file_times import is_recent
+
 HEADER_BYTES = 100
 FS_IOC_GETVERSION = 0x80007601 | struct.calcsize("l") << 16
-SETTLE_NS = 20_000_000
-"""How old a file's timestamp must be before another write gets a different one: two ticks of the kernel's clock."""
-COARSE_SETTLE_NS = 2_000_000_000
-"""What is added to `SETTLE_NS` on a file system that stores whole seconds, or pairs of them like FAT."""
 
 
 class Stamp(NamedTuple):
@@ -42,11 +39,6 @@ class Stamp(NamedTuple):
         """Whether the file's timestamp is old enough that any further write would change it."""
         is_coarse = not self.mtime_ns % 1_000_000_000 and not self.ctime_ns % 10_000_000
         return not is_recent(self.ctime_ns, is_coarse=is_coarse)
-
-
-def is_recent(timestamp_ns: int, *, is_coarse: bool = True) -> bool:
-    """Return whether a file timestamp is so recent that another write could still get the same timestamp."""
-    return abs(time.time_ns() - timestamp_ns) <= SETTLE_NS + is_coarse * COARSE_SETTLE_NS
 
 
 def open_existing(path: Path | str) -> int | None:

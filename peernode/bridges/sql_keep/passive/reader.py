@@ -21,6 +21,7 @@ from heapq import nlargest
 from pathlib import Path
 
 from ....system.descriptors import sync_if_supported
+from ...file_times import SETTLE_NS
 from ..shared import page_checksums
 from ..shared.file_permissions import PERMISSIONS
 from ..shared.page_checksums import (
@@ -34,11 +35,13 @@ from ..shared.page_checksums import (
     page_checksum,
 )
 from ..shared.page_collections import PageMap, PageSet
+from ..shared.page_scan import uses_wal
 from ..shared.sent_format import PAGE_SIZES, is_database_header
 from ..shared.tamper_detection import LAST_CHANGED_PAGES
 from ..shared.transfer import ProgressListener, ignore_progress
 from .file_mark import FileMark
 from .file_scan import FileScan
+from .forced_pause import forced_pause
 from .former_files import FormerFiles
 from .obstacles import NoSnapshot, Obstacle
 from .open_database import OpenDatabase
@@ -57,6 +60,8 @@ SCANNED_TWICE_BYTES_MAX = 16 << 20
 For a larger one, waiting until the timestamp is old enough takes less time.
 """
 RETRY_S = 0.01
+PAUSED_SHARE = 0.125
+"""The duration of a forced pause in the application's writes, as a fraction of the time until the next one."""
 AUDIT_BYTES = 256 << 10
 """The size of the pages that one call of `PassiveFile.audit` verifies against their checksums."""
 OVERWRITE_PAUSE_S = 2.0
@@ -110,7 +115,8 @@ class PassiveFile:
         self._has_foreign_write = False
         """Whether, since the last snapshot, the file has had a write that no checkpoint explains."""
         self._failure: Obstacle | None = None
-        self._failure_since_s = self._absent_since_s = 0.0
+        self._failure_since_s = self._absent_since_s = self._pause_due_s = 0.0
+        self._snapshot_s = time.monotonic()
 
     def close(self) -> None:
         self.former.close()
@@ -134,6 +140,11 @@ class PassiveFile:
         return page_checksums.has_data(self.first_page, self.page_count)
 
     @property
+    def may_be_replaced(self) -> bool:
+        """Whether something other than a transaction has changed the file, even if no snapshot shows that yet."""
+        return self.is_suspect or self._is_replaced or (self._open is not None and self._open.is_replaced)
+
+    @property
     def awaits_pause(self) -> bool:
         """Whether the next attempt at a snapshot would succeed if the application's writes paused for a moment."""
         return self.obstacle == Obstacle.BUSY and self._scan.has_credit
@@ -152,17 +163,31 @@ class PassiveFile:
         else:
             self.obstacle = None
             self._failure = None
-            self.has_snapshot = True
+            self.has_snapshot, self._snapshot_s = True, time.monotonic()
         finally:
             self.former.refresh()
+
+    def force_pause(self, after_s: float) -> None:
+        """Lock the file for one scan, if the application's writes have prevented every snapshot for `after_s`."""
+        if self.obstacle is not Obstacle.BUSY or self._open is None:
+            return
+        if time.monotonic() < max(self._snapshot_s + after_s, self._pause_due_s):
+            return
+        began_s, header = time.monotonic(), Stamp.of(self._open.descriptor).header
+        if not self.await_snapshot(0):
+            with forced_pause(self.path, uses_wal=uses_wal(self.path, header)) as is_paused:
+                began_s = time.monotonic()
+                self.await_snapshot(is_paused * 2 * SETTLE_NS / 1e9)
+        self._pause_due_s = time.monotonic() + max(after_s, (time.monotonic() - began_s) / PAUSED_SHARE)
 
     def await_snapshot(self, timeout_s: float) -> bool:
         """Try to take a snapshot until that succeeds or the time is up, at any CPU cost. Return whether it did."""
         until_s = time.monotonic() + timeout_s
         while True:
+            is_last = time.monotonic() >= until_s
             self.hurry()
             self.refresh()
-            if self.obstacle is None or time.monotonic() > until_s:
+            if self.obstacle is None or is_last:
                 return self.obstacle is None
             time.sleep(RETRY_S)
 

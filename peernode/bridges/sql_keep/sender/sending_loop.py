@@ -18,9 +18,8 @@ from ...main_loop import REPORT_REFRESH_S, Bridge, invalid_error, read_reports, 
 from ...replica_freshness import is_behind
 from ..passive.obstacles import NoSnapshot, Obstacle
 from ..passive.reader import PassiveFile
-from ..passive.wal_holder import WalHolder
 from ..passive.write_watcher import WriteWatcher
-from ..shared.page_checksums import READ_ONLY_MODE, flags_of
+from ..shared.page_checksums import READ_ONLY_MODE, ROLLBACK_MODE, flags_of
 from ..shared.preconditions import check_file_system, check_size
 from ..shared.reporter import Reporter
 from ..shared.sender_reports import SentReporter
@@ -41,6 +40,8 @@ CHECK_INTERVAL_S = 0.5
 """How often a `--send-only` that is waiting to send rereads the keyspace on the local node."""
 FILE_AUDIT_INTERVAL_S = 5.0
 """How often `sql keep --send-only` verifies the next few pages of its file against their checksums."""
+PAUSE_AFTER_S = 20.0
+"""How long `--send-only` waits for a pause between short connections in WAL mode before it forces one."""
 BEHIND_LOGGED_S, BEHIND_WARNING_S = 2.0, 30.0
 """How long changes may stay unsent before `--send-only` logs why, and before it reports that as a problem."""
 
@@ -90,7 +91,6 @@ class SendingLoop:
         store = SentStore(bridge.node, bridge.keyspace)
         self._sender = Sender(bridge, file, store, SystemRandom(), may_take_over=may_take_over)
         self._sent = SentReporter(bridge.node, bridge.keyspace, store)
-        self._holder = WalHolder(file.path)
         self._writes = WriteWatcher(file.path, bridge.wake)
         self._keys = KeyspaceWatcher(bridge)
         self._reporter = Reporter(bridge, file, bar, self._describe, stores_version=False)
@@ -113,7 +113,6 @@ class SendingLoop:
             closing(self._reporter),
             closing(self._writes),
             closing(self._keys),
-            closing(self._holder),
             closing(self._sender),
             suppress(TransferCancelled),
         ):
@@ -151,7 +150,7 @@ class SendingLoop:
         file needs only a brief pause in those writes.
         """
         file, began_s = self._file, time.monotonic()
-        if file.obstacle == Obstacle.BUSY or self._awaited == Obstacle.BUSY or self._holder.is_holding:
+        if file.obstacle == Obstacle.BUSY or self._awaited == Obstacle.BUSY:
             self._writes.note_activity()
         shortest_s = BUSY_POLL_S if file.awaits_pause else POLL_S
         is_woken = self._bridge.wait(BUSY_POLL_S if file.awaits_pause else self._writes.pause_s)
@@ -181,11 +180,9 @@ class SendingLoop:
             file.audit()
         looked_s = boot_time_s()
         file.refresh()
-        moved = (
-            f"{file.path.name} was moved or replaced while a program had it open, whose commits are therefore not "
-            "sent; restart that program, and copy its latest rows from the old file"
-        )
-        self._bridge.warn("moved", moved * file.former.are_in_use)
+        if flags_of(file.first_page) != ROLLBACK_MODE:
+            file.force_pause(PAUSE_AFTER_S)
+        self._bridge.warn("moved", file.former.problem)
         self._sender.rest(time.monotonic())
         is_due = is_due and (
             self._keys.has_changed() or file.is_suspect or time.monotonic() >= self._sender.due_s
@@ -196,12 +193,9 @@ class SendingLoop:
             raise invalid_error(f"{file.path} is not a SQLite database", file.obstacle.remedy(file.path.name))
         is_asked = self._bridge.state.is_asked
         is_retry = file.obstacle is None and self._awaited == Obstacle.BUSY
-        try:
-            if file.has_snapshot and (is_due or is_retry or is_asked or is_changed):
-                self._stepped_total = file.checksums.total
-                self._send()
-        finally:
-            self._hold_wal_if_starved()
+        if file.has_snapshot and (is_due or is_retry or is_asked or is_changed):
+            self._stepped_total = file.checksums.total
+            self._send()
         if self._awaited is not None:
             self._note_progress(self._awaited or file.obstacle or "")
         if self._stepped_total is not None and not (self._unsent() or self._bridge.link_problem()):
@@ -223,15 +217,6 @@ class SendingLoop:
         else:
             bridge.warn("refusal", "")
         self._has_started = True
-
-    def _hold_wal_if_starved(self) -> None:
-        holder, file = self._holder, self._file
-        was_holding = holder.is_holding
-        holder.update(is_starved=Obstacle.BUSY in (file.obstacle, self._awaited))
-        if holder.is_holding and not was_holding:
-            self._bridge.log(f"keeping a connection to {file.path.name} open until its writes pause")
-        if holder.awaits_snapshot:
-            file.hurry()
 
     def _prepare_keyspace(self) -> None:
         """Create the keyspace unless it exists, and refuse to start beside a sender that is running."""

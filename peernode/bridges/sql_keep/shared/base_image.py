@@ -15,7 +15,7 @@ from typing import NamedTuple
 
 import msgpack
 
-from ....client.blobs import BlobRef, chunk_of, split_value
+from ....client.blobs import BlobRef, split_value
 from .page_checksums import PageChecksums
 
 CHUNK_BYTES = 14 << 16
@@ -54,11 +54,6 @@ def unpack_base(value: bytes) -> BaseImage | None:
 
 def pack_chunk(pages: Iterable[bytes], checksums: Sequence[int]) -> bytes:
     return b"".join([*pages, struct.pack(f">{len(checksums)}Q", *checksums)])
-
-
-def fingerprint(pages: bytes, checksums: Sequence[int]) -> bytes:
-    """Return a hash of concatenated pages and their checksums. It costs a tenth as much as the checksums."""
-    return chunk_of(pack_chunk([chunk_of(pages).hash], checksums)).hash
 
 
 def unpack_chunk(chunk: bytes, page_bytes: int) -> tuple[bytes, Sequence[int]]:

@@ -1,15 +1,12 @@
-"""Reads a database file in the chunks of a base image (a full copy), and recognizes a chunk that it has read before.
-
-Hashing a whole chunk is much faster than computing the checksums of its pages again.
-"""
+"""Reads a database file in the chunks of a base image (a full copy), which is much faster than by pages."""
 
 from __future__ import annotations
 
 import os
 from collections.abc import Iterator
 
-from .base_image import chunk_ranges, fingerprint
-from .page_checksums import PageChecksums, PageReader, checksums_of
+from .base_image import chunk_ranges
+from .page_checksums import PageReader, checksums_of
 from .page_collections import PageMap
 from .transfer import ProgressListener, Transfer
 
@@ -19,20 +16,10 @@ class ChunkReader:
 
     def __init__(self, file: int) -> None:
         self._file = file
-        self._fingerprints: dict[range, bytes] = {}
-        """For each chunk, by its range of pages, the hash of its content when the whole database was last read."""
 
     def read(self, numbers: range, page_bytes: int) -> bytes:
         size = len(numbers) * page_bytes
         return os.pread(self._file, size, (numbers.start - 1) * page_bytes).ljust(size, b"\0")
-
-    def read_unchanged(self, numbers: range, page_bytes: int, checksums: PageChecksums) -> bytes | None:
-        """Return the pages `numbers` if their bytes are unchanged since `checksums` were computed, or else None."""
-        if 1 in numbers:  # the checksum of page 1 omits header fields, so it does not identify the content
-            return None
-        pages = self.read(numbers, page_bytes)
-        is_unchanged = fingerprint(pages, checksums.of_range(numbers)) == self._fingerprints.get(numbers)
-        return pages if is_unchanged else None
 
     def checksum_all(
         self, read: PageReader, in_wal: PageMap, count: int, size: int, listener: ProgressListener
@@ -41,7 +28,6 @@ class ChunkReader:
 
         A chunk that has a page in `in_wal` is read through `read`, and all others directly from the main file.
         """
-        self._fingerprints.clear()
         has_frames = bool(in_wal)
         if not count:
             return
@@ -50,6 +36,4 @@ class ChunkReader:
                 listener(Transfer("reading", done * size, (count - done) * size))
             is_in_wal = has_frames and any(number in in_wal for number in numbers)
             pages = b"".join(map(read, numbers)) if is_in_wal else self.read(numbers, size)
-            checksums = checksums_of(numbers, pages)
-            self._fingerprints[numbers] = fingerprint(pages, checksums)
-            yield from zip(numbers, checksums, strict=True)
+            yield from zip(numbers, checksums_of(numbers, pages), strict=True)

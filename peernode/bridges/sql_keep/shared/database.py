@@ -1,8 +1,6 @@
 """Page-level access to the user's SQLite file: finding changed pages, reading them, and applying replicated ones.
 
-While this node is the writer, `sql keep` never writes to the file or takes its write lock, because SQLite would then
-fail application transactions that begin with a read. Its connection only keeps the WAL in existence, pins a snapshot
-while pages are read, and runs the checkpoints that it keeps a closing application from running.
+This is how a standby or a receive-only copy uses its file. The writer and the sender read theirs through passive/.
 """
 
 from __future__ import annotations
@@ -11,15 +9,14 @@ import os
 import sqlite3
 import time
 from array import array
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from functools import partial
 from itertools import chain
 from itertools import count as count_from
 from pathlib import Path
 
-from ....system.descriptors import SQLITE_FULL_SYNC, sync_file
-from ...sqlite_sharing import is_wal_newer, save_without_wal, saved_copy_path
+from ....system.descriptors import SQLITE_FULL_SYNC
 from . import page_checksums
 from .chunk_reader import ChunkReader
 from .file_permissions import PERMISSIONS, FileOwner, assign_owner, copy_owner
@@ -37,9 +34,8 @@ from .page_checksums import (
 from .page_collections import PageMap, PageSet
 from .page_patch import PagePatch
 from .page_scan import PageScan, ScanCase, uses_wal
-from .raw_file_writer import create, remove_logs, rename
+from .raw_file_writer import create, remove_logs, rename, saved_copy_path
 from .tamper_detection import (
-    QUIET_S,
     FileTampered,
     RecentChanges,
     TruncationTripwire,
@@ -52,13 +48,6 @@ from .wal import DatabaseBusy, WalFiles, WalIndexHeader, prevent_checkpoint_on_c
 BUSY_TIMEOUT_S = 2.0
 CHECKPOINT_TIMEOUT_MS = 20
 """How long a standby's checkpoint waits for readers before it leaves the applied changes in the WAL."""
-CHECKPOINT_SHARE = 0.1
-"""The largest fraction of its time that a writer spends on checkpoints."""
-WAL_FRAMES_MAX = 1000
-"""The number of WAL frames above which a checkpoint is allowed to delay new connections.
-
-This is SQLite's default for `wal_autocheckpoint`.
-"""
 AUDIT_PAGES = 256
 """The number of pages that one call of `SqliteFile.audit` verifies against their checksums."""
 
@@ -78,8 +67,6 @@ class SqliteFile:
         self.checksums = PageChecksums()
         self.changed = PageSet()
         self.on_progress: ProgressListener = ignore_progress
-        self.on_switch: Callable[[], None] = lambda: None
-        """A callback that runs when the file has been switched to WAL mode."""
         self.page_count = 0
         """The size of the database in pages. Unlike `checksums`, it is known while the pages are being read."""
         self.first_page = b""
@@ -94,17 +81,11 @@ class SqliteFile:
         self._tripwire: TruncationTripwire | None = None
         self.is_overwritten = False
         """Whether the content of the open file was changed without SQLite."""
-        self._checkpointed = 0
-        """How many WAL frames had been checkpointed into the database file at the last snapshot."""
         self._signed_progress = b"", 0
         """The WAL's salt and its number of checkpointed frames when the file's modification time was last noted.
 
         If that time changes while these do not, a program has written to the file without SQLite.
         """
-        self._committed_s = self._checkpoint_due_s = 0.0
-        """When a snapshot last found a new commit, and the earliest time for the next `checkpoint`, respectively."""
-        self.reread_count = 0
-        """How often all pages had to be read again, because the WAL was reset before its commits were read."""
         self._recent = RecentChanges()
         self._audited = 0
         self.cache = KernelCache(self._file)
@@ -132,17 +113,8 @@ class SqliteFile:
         return page_checksums.page_bytes_of(self.first_page)
 
     @property
-    def mode(self) -> int:
-        return self.status.st_mode & PERMISSIONS
-
-    @property
     def status(self) -> os.stat_result:
         return os.fstat(self._file)
-
-    @property
-    def salt(self) -> str:
-        """The WAL's salt in hex, which changes whenever the WAL is reset. It is "" if the WAL is empty."""
-        return self._last_index.salt.hex() if self._last_index and self._last_index.frames else ""
 
     @property
     def frames(self) -> int:
@@ -169,12 +141,9 @@ class SqliteFile:
         return self._wal.read_index()[0] != self._last_index or self._signature != self._current_signature()
 
     @property
-    def is_checkpoint_due(self) -> bool:
-        """Whether the WAL has commits that the database file lacks, and the application has closed it or is idle."""
-        now_s = time.monotonic()
-        if self._wal is None or self._checkpointed >= self.frames or now_s < self._checkpoint_due_s:
-            return False
-        return now_s > self._committed_s + QUIET_S or not self._wal.is_shared
+    def is_shared(self) -> bool:
+        """Whether the file is in WAL mode, and another process has a connection to it."""
+        return self._wal is not None and self._wal.is_shared
 
     def check(self) -> None:
         """Raise FileTampered if the file or its WAL was replaced, or the file was truncated. Reads no pages."""
@@ -194,15 +163,6 @@ class SqliteFile:
             self.is_overwritten = True
             self.check()
         return page
-
-    def verified_range(self, numbers: range, read_verified: PageReader) -> bytes:
-        """Return the concatenated pages of one chunk of the current snapshot. Raises FileTampered.
-
-        If the database file has the very bytes from which the current checksums were computed, those are the pages.
-        Otherwise they are read one by one with `read_verified`.
-        """
-        unchanged = self._chunks.read_unchanged(numbers, self.page_bytes, self.checksums)
-        return unchanged or b"".join(map(read_verified, numbers))
 
     def audit(self, count: int = AUDIT_PAGES) -> None:
         """Compare the next `count` pages with their checksums, to find changes that have left no other trace."""
@@ -249,53 +209,18 @@ class SqliteFile:
         finally:
             connection.rollback()
 
-    @contextmanager
-    def verified_snapshot(self) -> Iterator[PageReader]:
-        """Yield a reader that verifies each page of a snapshot, and returns zeros beyond the end of the file."""
-        with self.snapshot() as read:
-            count = len(self.checksums)
-            self.changed.truncate(count)
-            yield (
-                lambda number: (
-                    self.verified(number, read(number)) if number <= count else bytes(self.page_bytes)
-                )
-            )
-
-    def sync(self) -> None:
-        """Make all commits so far survive a power cut, whatever the application's setting of `synchronous`."""
-        if self._wal is not None:
-            self._wal.sync()
-        sync_file(self._file)
-
     def checkpoint(self) -> bool:
-        """Copy the WAL into the file without the write lock. Return whether no frame is left to copy.
-
-        The file is then complete by itself. The next commit resets the WAL, and until then SQLite ignores it.
-        """
-        assert self._wal is not None
-        began_s, copied = time.monotonic(), self._checkpointed
-        self._copy_frames()
-        if self._checkpointed < self.frames > WAL_FRAMES_MAX:  # the application commits faster than that
-            with suppress(DatabaseBusy), self._wal.holding_off_connections():
-                self._copy_frames()
-        self._checkpoint_due_s = began_s + (time.monotonic() - began_s) / CHECKPOINT_SHARE
-        if self.frames > self._checkpointed == copied:  # a reader still needs the old pages
-            self._checkpoint_due_s += QUIET_S
-        return self._checkpointed == self.frames
-
-    def _copy_frames(self) -> None:
+        """Copy the WAL into the file, as far as readers allow. Return whether no frame is left to copy."""
         self.refresh()
         with self._noticing_damage():
-            self._connect().execute("PRAGMA wal_checkpoint(PASSIVE)").fetchall()
-        with self.snapshot():
-            pass
+            ((_, frames, copied),) = self._connect().execute("PRAGMA wal_checkpoint(PASSIVE)").fetchall()
+        self.refresh()
+        return bool(copied == frames)
 
     def use_wal(self) -> None:
         """Switch the file to WAL mode."""
         if self._wal is None:
-            run = self._connect().execute
-            if run("PRAGMA journal_mode").fetchall() != run("PRAGMA journal_mode=WAL").fetchall():
-                self.on_switch()
+            self._connect().execute("PRAGMA journal_mode=WAL").fetchall()
             with self.snapshot():
                 if self._wal is None:
                     raise OSError(f"SQLite cannot enable WAL mode for {self.path}")
@@ -359,27 +284,18 @@ class SqliteFile:
         name = saved_copy_path(self.path)
         first_page = with_header(read(1), page_checksums.ROLLBACK_MODE, count, 1, 1)
         copied = copy_reader(first_page, read, count, self.on_progress)
-        create(name, self._temporary, copied, count, partial(copy_owner, self.status))
+        create(name, self._temporary, copied, count, partial(copy_owner, self.path.stat()))
         return name
 
     def wal_pages(self) -> PageSet:
         """Return the numbers of the pages that the WAL holds."""
         return PageSet(self._wal.committed()[1].pages if self._wal else ())
 
-    def unpublished(self) -> tuple[Callable[[int], bytes | None], int] | None:
-        """Return a reader for the WAL's pages and the database's page count, to salvage unreplicated commits.
-
-        Used after FileTampered. Returns None if every change in the WAL has been published, and so cleared from
-        `changed`.
-        """
-        assert self._wal is not None
-        wal, seen = self._wal, self._last_index
-        salt, (pages, pages_after) = wal.committed()
-        if not self.changed and (not pages or (seen and (seen.salt, seen.frames) == (salt, len(pages)))):
-            return None
-        latest = PageMap(zip(pages, count_from()))
-        count = pages_after[-1] if pages else len(self.checksums)
-        return lambda number: None if (at := latest.get(number)) is None else wal.page(at), count
+    def copy_to(self, target: int) -> None:
+        """Copy the main database file, without the WAL, into the open file `target`."""
+        offset = 0
+        while sent := os.sendfile(target, self._file, offset, 1 << 24):
+            offset += sent
 
     def read_page(self, number: int) -> bytes:
         """Return the page that `checksums` describes, without a transaction, or b"" if that content is gone."""
@@ -399,12 +315,9 @@ class SqliteFile:
         """Rename whatever is at the path, and close the database. Return the new name, or None if nothing was there.
 
         A file that has replaced the database is separated from the old WAL. It is renamed before the connection is
-        closed, because SQLite would otherwise checkpoint that WAL into it. If the application has gone on with the
-        new file, the WAL has its commits and stays with it.
+        closed, because SQLite would otherwise checkpoint that WAL into it.
         """
-        if self._has_adopted_wal:
-            save_without_wal(self.path)
-        elif self._wal is not None and (self.is_overwritten or self.is_replaced):
+        if self._wal is not None and (self.is_overwritten or self.is_replaced):
             self._wal.unlink()
         name = saved_copy_path(self.path) if lstat_or_none(self.path) else None
         if name:
@@ -428,14 +341,6 @@ class SqliteFile:
             except OSError:  # a full disk must not keep the file from being closed
                 os.ftruncate(self._file, 0)
         self._disconnect()
-
-    @property
-    def _has_adopted_wal(self) -> bool:
-        """Whether the file was replaced after a full checkpoint, and the new file has used the old WAL since."""
-        is_complete = self._wal is not None and self._checkpointed == self.frames
-        return (
-            is_complete and self.is_replaced and self.path.is_file() and is_wal_newer(self.path, self._file)
-        )
 
     @property
     def _temporary(self) -> Path:
@@ -486,7 +391,6 @@ class SqliteFile:
         first_page, count = scan.read_first_page() if header else (b"", 0)
         self.page_count = count
         if case is ScanCase.UNKNOWN_CHANGES:
-            self.reread_count += self._last_index is not None
             found = self._chunks.checksum_all(scan.read, scan.frames, count, size, self.on_progress)
         else:
             found = scan.checksum_written(len(self.checksums), count)
@@ -497,9 +401,7 @@ class SqliteFile:
         self.check()  # last, so that all frames that were read precede any tampering
         self._record_pages(first_page, checksums, count)
         self.changed.update(checksums)
-        if scan.index != self._last_index:
-            self._committed_s = time.monotonic()
-        self._last_index, self._checkpointed = scan.index, scan.checkpointed
+        self._last_index = scan.index
         self._signature, self._signed_progress = signature, scan.progress
         return scan.read
 

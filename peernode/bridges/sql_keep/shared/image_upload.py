@@ -2,47 +2,50 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
-from contextlib import AbstractContextManager, contextmanager
+from array import array
+from collections.abc import Iterator
+from contextlib import contextmanager
 from functools import reduce
 from operator import xor
 
 from ....client.blobs import Blobs, Chunk
 from .base_image import BaseImage, chunk_ranges, pack_chunk, unshared_bytes
-from .database import SqliteFile
-from .page_checksums import PageReader, page_checksum
+from .page_checksums import PageChecksums, PageReader, page_checksum
 from .transfer import ProgressListener, Transfer
 
 
 @contextmanager
 def uploaded_image(
-    file: SqliteFile,
+    checksums: PageChecksums,
+    page_bytes: int,
+    read: PageReader,
     blobs: Blobs,
     old: BaseImage | None,
-    snapshot: Callable[[], AbstractContextManager[PageReader]],
     listener: ProgressListener,
 ) -> Iterator[BaseImage]:
-    """Upload the file's pages as a blob, and yield the reference to it once a key may refer to the blob.
+    """Upload a file's pages as a blob, and yield the reference to it once a key may refer to the blob.
 
-    The caller must set the reference's `generation`, and store it within the block. Each chunk is read within its own
-    `snapshot()`, unless the earlier full copy `old` has it.
+    The caller must set the reference's `generation`, and store it within the block. `checksums` may move on to later
+    snapshots, but must describe each page when `read` returns it. The chunks that `old` has are not read.
     """
-    checksums = file.checksums
-    size = file.page_bytes
-    count = len(file.checksums)
-    with blobs.upload(unshared_bytes(old, checksums, size)) as upload:
+    count = len(checksums)
+    with blobs.upload(unshared_bytes(old, checksums, page_bytes)) as upload:
         known, totals = chunks_by_total(blobs, old), []
-        for numbers in chunk_ranges(count, size):
-            with snapshot() as read:
-                sums = checksums.of_range(numbers)
-                # The file may have shrunk.
-                sums.extend(page_checksum(number, read(number)) for number in numbers[len(sums) :])
-                totals.append(reduce(xor, sums))
-                if (chunk := known.get(totals[-1])) and not upload.missing([chunk]):
-                    upload.add_known(chunk)
-                else:
-                    upload.add(pack_chunk([file.verified_range(numbers, read)], sums))
-            listener(Transfer("storing", numbers[-1] * size, (count - numbers[-1]) * size))
+        for numbers in chunk_ranges(count, page_bytes):
+            total = checksums.total_of(numbers)
+            if numbers[-1] <= len(checksums) and total in known and not upload.missing([known[total]]):
+                upload.add_known(known[total])
+            else:
+                pages, sums = [], array("Q")
+                for number in numbers:
+                    pages.append(page := read(number))
+                    sums.append(
+                        checksums.get(number) or page_checksum(number, page)
+                    )  # the file may have shrunk
+                total = reduce(xor, sums)
+                upload.add(pack_chunk(pages, sums))
+            totals.append(total)
+            listener(Transfer("storing", numbers[-1] * page_bytes, (count - numbers[-1]) * page_bytes))
         ref = upload.finish(progress=lambda done, remaining: listener(Transfer("sending", done, remaining)))
         yield BaseImage(ref, 0, totals)
 

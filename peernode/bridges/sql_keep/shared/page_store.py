@@ -41,6 +41,10 @@ LOG_PREFIX = b"log/"
 BASE_KEY, OVERLAY_PREFIX = b"base", b"overlay/"
 OWNER_KEY = b"owner"
 """The key that stores the owner of the writer's file. It is separate from the `FileHead`."""
+JOURNAL_KEY = b"journal"
+"""The key that exists while the application uses a rollback journal. Without it, the journal mode is WAL."""
+RESERVED_KEY = b"reserved"
+"""The key with the name of a writer that began a planned stop, until it has published its final version."""
 COMPACTION_CHUNKS_MAX = 25
 """The maximum number of log chunks compacted in one step. New changes are not published during a step."""
 
@@ -96,6 +100,11 @@ class PageStore:
 
     def set_owner(self, head: FileHead, owner: FileOwner) -> None:
         self.commit(head, None, {OWNER_KEY: msgpack.packb(owner)})
+
+    def note(self, key: bytes, *, quorum: bool = False) -> bytes | None:
+        """Return the value of `JOURNAL_KEY` or `RESERVED_KEY`."""
+        item = self._node.get(key, keyspace=self._keyspace, level="quorum" if quorum else None)
+        return item.value if item else None
 
     def watch(self, prefix: bytes) -> Changes:
         return self._node.watch(prefix, keyspace=self._keyspace)

@@ -4,8 +4,10 @@ from __future__ import annotations
 
 import fcntl
 import os
+import time
 from collections.abc import Callable
 from contextlib import suppress
+from itertools import count as count_from
 from pathlib import Path
 
 from ....system.atomic_files import sync_directory
@@ -89,3 +91,10 @@ def remove_logs(path: Path) -> None:
     """Remove the WAL and journal of a deleted database, which SQLite would apply to a new file at `path`."""
     for suffix in filter(None, SUFFIXES):
         Path(f"{path}{suffix}").unlink(missing_ok=True)
+
+
+def saved_copy_path(path: Path) -> Path:
+    """Return an unused name of the form `FILE.lost-TIME`."""
+    name = f"{path}.lost-{time.strftime('%Y%m%d-%H%M%S')}"
+    names = (Path(f"{name}-{number}" if number > 1 else name) for number in count_from(1))
+    return next(saved for saved in names if not saved.exists())

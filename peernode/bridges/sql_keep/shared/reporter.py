@@ -44,7 +44,8 @@ class Reporter:
         stores_version: bool,
     ) -> None:
         self._bridge = bridge
-        self._file = file
+        self.file = file
+        self._has_lock_file = isinstance(file, SqliteFile)
         self._bar = bar
         self._describe = describe
         self._omitted: Report = {} if stores_version else {"pages": 0, "total": None, "at_ms": None}
@@ -62,7 +63,7 @@ class Reporter:
 
     def report_progress(self, transfer: Transfer) -> None:
         """Show and report the progress of a long operation, without reading the file that it is using."""
-        show_progress(self._bar, self._file.path.name, transfer)
+        show_progress(self._bar, self.file.path.name, transfer)
         self._busy_since_s = self._busy_since_s or time.monotonic()
         if time.monotonic() > self._busy_since_s + TRANSFER_REPORTED_AFTER_S:
             progress = {"place": self._bridge.location, "total": IN_TRANSFER, "transfer": transfer._asdict()}
@@ -73,8 +74,8 @@ class Reporter:
                 self._busy_since_s = time.monotonic() + REPORT_REFRESH_S
 
     def _respond(self, stored: Callable[[], Report], current: Callable[[], Report]) -> None:
-        if isinstance(self._file, SqliteFile):
-            restore_lock_file(self._file.path)
+        if self._has_lock_file:
+            restore_lock_file(self.file.path)
         self._requests.subscribe()
         self._bridge.report(stored)
         for request in self._requests.take():
@@ -89,7 +90,7 @@ class Reporter:
         return self._report() | {"place": self._bridge.location, "total": total}
 
     def _current_total(self) -> int | None:
-        file = self._file
+        file = self.file
         if isinstance(file, PassiveFile):
             file.refresh()
             return {None: file.checksums.total, Obstacle.BUSY: IN_TRANSFER}.get(file.obstacle)
@@ -98,6 +99,6 @@ class Reporter:
         return None if file.is_replaced else file.checksums.total
 
     def _report(self) -> Report:
-        version = {"pages": self._file.page_count, "total": self._file.checksums.total}
+        version = {"pages": self.file.page_count, "total": self.file.checksums.total}
         # Version 1.0 ignores the replies of a bridge whose report lacks `answers`.
         return {**self._describe(), **version, "answers": True, "transfer": None}

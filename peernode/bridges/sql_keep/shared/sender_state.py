@@ -24,10 +24,10 @@ from ....system.atomic_files import replace_file, sync_directory
 from ....system.daemon_registry import make_directories
 from ....system.descriptors import sync_file
 from ...database_lock import sender_directory
-from ...sqlite_sharing import saved_copy_path
 from ..passive.file_mark import FileMark
 from .page_checksums import FileHead
 from .preconditions import sidecar_path
+from .raw_file_writer import saved_copy_path
 from .sent_format import FENCE_CEILING, FENCE_LIMIT, RANDOM_BITS, TERM_SHIFT
 from .wal import write_all
 

@@ -128,9 +128,6 @@ class WalFiles:
             if is_same_file(path, file):
                 path.unlink(missing_ok=True)
 
-    def sync(self) -> None:
-        sync_file(self._log)
-
     def copy_owner(self, database: os.stat_result) -> None:
         copy_owner(database, self._log)
         copy_owner(database, self._index)
@@ -191,22 +188,6 @@ class WalFiles:
     def is_shared(self) -> bool:
         """Whether another process has a connection to the database."""
         return is_read_locked(self._index, ATTACHED_BYTE)
-
-    @contextmanager
-    def holding_off_connections(self) -> Iterator[None]:
-        """Delay new connections during the block. Raises DatabaseBusy if another process has one.
-
-        Unlike the write lock, this fails no transaction: SQLite retries for 10 s, whatever its busy timeout.
-        """
-        offset, length = ATTACHED_BYTE
-        try:
-            fcntl.lockf(self._index, fcntl.LOCK_EX | fcntl.LOCK_NB, length, offset)
-        except (BlockingIOError, PermissionError):
-            raise DatabaseBusy("another process has the database open") from None
-        try:
-            yield
-        finally:
-            fcntl.lockf(self._index, fcntl.LOCK_SH, length, offset)  # as this process's connection had it
 
     @contextmanager
     def write_lock(self) -> Iterator[WalIndexHeader]:

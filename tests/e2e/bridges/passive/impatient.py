@@ -2,13 +2,14 @@
 
 import sys
 
-from peernode.bridges.sql_keep.passive import probes, wal_holder
+from peernode.bridges import file_times
+from peernode.bridges.sql_keep.passive import reader
 from peernode.bridges.sql_keep.sender import sending_loop
 from peernode.cli.root import main
 
 PREFIX = sys.executable, "-m", __name__
 
 if __name__ == "__main__":
-    probes.SETTLE_NS = 400_000_000
-    sending_loop.BEHIND_WARNING_S, wal_holder.WATCHED_AFTER_S, wal_holder.HELD_AFTER_S = 2.0, 0.2, 1.0
+    file_times.SETTLE_NS = reader.SETTLE_NS = 400_000_000
+    sending_loop.BEHIND_WARNING_S, sending_loop.PAUSE_AFTER_S = 2.0, 1.0
     main(sys.argv[sys.argv.index("--node") :])

@@ -1,14 +1,9 @@
 """Files that are written without pause, or cannot be read: they are sent, or `health` names the remedy."""
 
 import os
-import subprocess
-import sys
 from contextlib import closing, contextmanager
-from pathlib import Path
 
 import pytest
-
-from peernode.bridges.sql_keep.passive import wal_holder
 
 from ....waiting import wait_until
 from ..keep import rows, write
@@ -72,70 +67,35 @@ def test_one_connection_in_wal_mode_needs_no_pause(bridges):
     """Its updates overwrite pages all over the file while the first image is being stored."""
     till, copy, start_sender = start(bridges, WAL)
     with writing(till, RETOUCH, "SELECT length(randomblob(200000))", is_short=False):
-        sender = start_sender()
+        start_sender()
         wait_for_progress(copy)
     wait_for_last_commit(till, copy)
-    assert "keeping a connection" not in sender.output
 
 
 @pytest.mark.long
 @pytest.mark.usefixtures("sender_node")
-def test_short_connections_get_company_until_their_first_pause(bridges):
-    """Afterwards the file is whole by itself again, and no lock is left on it."""
+def test_short_connections_in_wal_mode_are_paused(bridges):
+    """The sender holds no connection, so the application's last one leaves a file that is whole by itself."""
     till, copy, start_sender = start(bridges, WAL)
     with writing(till, "UPDATE picture SET data = randomblob(4000) WHERE id = 1", is_short=True):
-        sender = start_sender()
-        sender.wait_for_output("keeping a connection")
+        start_sender()
         wait_for_progress(copy)
-    wait_until(lambda: [*till.parent.iterdir()] == [till], TIMEOUT_S, "the end of the WAL")
-    wait_until(lambda: f":{till.stat().st_ino} " not in Path("/proc/locks").read_text(), TIMEOUT_S)
+    assert [*till.parent.iterdir()] == [till]
     wait_for_last_commit(till, copy)
-
-
-def test_the_connection_leaves_the_file_stale_only_until_a_pause(tmp_path):
-    """The connection completes the file at the next pause, although it still awaits a snapshot."""
-    write(till := tmp_path / "till.db", f"{SCHEMA}; {WAL}")
-    with closing(wal_holder.WalHolder(till)) as holder:
-        holder._connect()
-        wait_until(Path(f"{till}-shm").exists)
-        copy = tmp_path / "copy.db"
-
-        def is_copy_whole():
-            subprocess.run(["cp", till, copy], check=True)
-            holder.update(is_starved=True)
-            return copied_state(copy) == copied_state(till)
-
-        assert is_copy_whole()
-        wait_until(lambda: write(till, f"PRAGMA busy_timeout=5000; {SALE}") or not is_copy_whole())
-        wait_until(is_copy_whole, wal_holder.PATIENCE_S / 2)
-        assert holder.awaits_snapshot
-
-
-def test_the_connection_ends_when_vacuum_into_begins(tmp_path):
-    """Otherwise its WAL would be applied to the result once that has been renamed into place."""
-    write(till := tmp_path / "till.db", f"{SCHEMA}; {WAL}")
-    line = sys.executable, "-m", wal_holder.__name__, till
-    with subprocess.Popen(line, stdin=subprocess.PIPE) as holder, closing(Application()) as app:
-        wait_until(Path(f"{till}-shm").exists)
-        app.open(till, f"PRAGMA busy_timeout=5000; {SALE}; VACUUM INTO '{till}.new'")
-        assert holder.wait(wal_holder.PATIENCE_S / 2) == 0
-        app.disconnect()
-    assert sorted(it.name for it in tmp_path.iterdir()) == ["till.db", "till.db.new"]
 
 
 @pytest.mark.long
 @pytest.mark.parametrize("case", ["rollback journal", pytest.param("read-only mount", marks=needs_root)])
 @pytest.mark.usefixtures("sender_node")
 def test_health_says_how_to_send_a_file_without_pauses(bridges, case):
-    """The sender changes no journal mode, and opens no connection where it cannot write."""
+    """The sender changes no journal mode, and takes no lock with a rollback journal or where it cannot write."""
     directory, is_wal = bridges.directory / "n1", case != "rollback journal"
     till, copy, start_sender = start(bridges, WAL * is_wal, mounting(directory, directory, "-o ro") * is_wal)
     with writing(till, "UPDATE picture SET data = randomblob(4000) WHERE id = 1", is_short=True):
-        sender = start_sender()
+        start_sender()
         wait_for_problem(bridges, "use WAL mode, keep one connection open")
     wait_for_last_commit(till, copy)
     wait_until(lambda: bridges.command("health").returncode == 0, TIMEOUT_S)
-    assert "keeping a connection" not in sender.output
 
 
 @pytest.mark.usefixtures("sender_node")

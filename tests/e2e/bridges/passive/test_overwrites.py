@@ -6,9 +6,9 @@ from contextlib import closing
 
 import pytest
 
+from peernode.bridges.file_times import is_recent
 from peernode.bridges.sql_keep.passive import reader
 from peernode.bridges.sql_keep.passive.open_database import OpenDatabase
-from peernode.bridges.sql_keep.passive.probes import is_recent
 from peernode.bridges.sql_keep.passive.reader import PassiveFile
 
 from ....sim.mutation import caught_by, mutants_of, noop, scripts_of, wrap

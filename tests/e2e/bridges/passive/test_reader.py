@@ -10,6 +10,7 @@ from types import SimpleNamespace
 
 import pytest
 
+from peernode.bridges import file_times
 from peernode.bridges.sql_keep.passive import probes, reader, recent_pages, wal_reader
 from peernode.bridges.sql_keep.passive.file_scan import FileScan
 from peernode.bridges.sql_keep.passive.obstacles import NoSnapshot, Obstacle
@@ -149,9 +150,9 @@ def replaced_under_a_connection(scene):
 @scripted()
 def lock_directory_of_the_application(scene):
     """It is no lock of SQLite if two commits have happened under it."""
-    scene.patch.setattr(probes, "COARSE_SETTLE_NS", 0)
+    scene.patch.setattr(file_times, "COARSE_SETTLE_NS", 0)
     Path(f"{scene.path}.lock").mkdir()
-    wait_until(lambda: not probes.is_recent(Path(f"{scene.path}.lock").stat().st_ctime_ns))
+    wait_until(lambda: not file_times.is_recent(Path(f"{scene.path}.lock").stat().st_ctime_ns))
     scene.expect(Obstacle.LOCKED)
     scene.app.run(f"{SALE}; {SALE}")
     scene.expect_current()

@@ -7,7 +7,8 @@ from random import Random
 
 import pytest
 
-from peernode.bridges.sql_keep.passive import file_scan, probes, recent_pages
+from peernode.bridges import file_times
+from peernode.bridges.sql_keep.passive import file_scan, recent_pages
 from peernode.bridges.sql_keep.passive.obstacles import NoSnapshot
 from peernode.bridges.sql_keep.passive.probes import Stamp
 from peernode.bridges.sql_keep.passive.reader import PassiveFile
@@ -150,7 +151,7 @@ def test_every_snapshot_was_committed(setup, tmp_path, monkeypatch):
 
     wrap(monkeypatch, os, "pread", stall)
     if "coarse" in words:
-        monkeypatch.setattr(probes, "SETTLE_NS", 2 * TICK_NS)
+        monkeypatch.setattr(file_times, "SETTLE_NS", 2 * TICK_NS)
         wrap(monkeypatch, Stamp, "of", lambda of, descriptor: rounded(of(descriptor)))
     monkeypatch.setattr(file_scan, "VALIDATED_BLOCKS", 2)
     monkeypatch.setattr(recent_pages, "RECENT_BYTES_MAX", 1 << 17)

@@ -7,19 +7,21 @@ A page that changes in quick succession is instead saved whole once in an *editi
 
 The whole file is saved, if it fits, when it is removed, when the node becomes the writer, and for a small file
 whenever many pages have been replaced. Earlier states then no longer depend on the current file. A large file is
-saved slowly while the application runs. Until that has finished, the WAL grows and earlier states may show as lost.
+saved slowly while the application runs. Until that has finished, earlier states may show as lost.
 """
 
 from __future__ import annotations
 
 import math
+import os
 import shutil
 import sqlite3
 import time
 import zlib
 from collections.abc import Callable, Iterable, Iterator
-from contextlib import closing, contextmanager, suppress
+from contextlib import contextmanager, suppress
 from itertools import chain, islice, pairwise, takewhile
+from tempfile import TemporaryFile
 
 from .....client import PeernodeError
 from .....system.disk_usage import disk_usage
@@ -102,7 +104,7 @@ class HistoryRecorder:
         """A generator that saves the rest of the full copy that `prepare_for_writes` has begun, a record per item."""
 
     def close(self) -> None:
-        """Finish any pending full copy of the file, which must still be open, and close the log."""
+        """Finish any pending full copy of the file, and close the log."""
         self._continue_image()
         if self._opened is not None:
             with suppress(OSError):
@@ -200,10 +202,10 @@ class HistoryRecorder:
         A large file is saved by the next calls of `step`.
         """
         self._continue_image()
-        if self._is_small or self._current_mark() is None:
+        if self._is_small or not self._age_s or self._current_mark() is None:
             self.detach()
         else:
-            self._pending = self._saving_pinned_image()
+            self._pending = self._saving_copied_image()
             next(self._pending, None)
 
     def pin_sound(self, total: int | None) -> int | None:
@@ -314,15 +316,15 @@ class HistoryRecorder:
         for _ in islice(self._pending, records_max):
             pass
 
-    def _saving_pinned_image(self) -> Iterator[None]:
-        """Save the file as it is now. A read transaction keeps checkpoints from copying later commits into it."""
+    def _saving_copied_image(self) -> Iterator[None]:
+        """Save the file as it is now, from a temporary copy, which is much faster to make than the records."""
         file, numbers = self._file, range(1, len(self._file.checksums) + 1)
         checksums, size = file.checksums.of_range(numbers), file.page_bytes
 
-        def records() -> Iterator[ReplacedPages]:
+        def records(copy: int) -> Iterator[ReplacedPages]:
             remaining = iter(numbers)
             while batch := list(islice(remaining, RECORD_BYTES // size)):
-                found = ((number, file.read_file_page(number)) for number in batch if file.page_bytes == size)
+                found = ((number, os.pread(copy, size, (number - 1) * size)) for number in batch)
                 pages = {
                     number: page
                     for number, page in found
@@ -331,18 +333,13 @@ class HistoryRecorder:
                 if pages:
                     yield packed(pages, [checksums[number - 1] for number in pages])
 
-        with (
-            suppress(sqlite3.Error),  # `sql history` shows the states as lost
-            closing(
-                sqlite3.connect(f"{file.path.as_uri()}?mode=ro", uri=True, isolation_level=None)
-            ) as reader,
-        ):
-            reader.executescript("BEGIN; PRAGMA schema_version")
+        with self._tolerating_failure(), TemporaryFile(dir=self._directory) as copy:
+            file.copy_to(copy.fileno())
             in_wal = PageSet(number for number in file.wal_pages() if number in numbers)
             for _ in self._saving(in_wal, self._records(in_wal), in_wal):
                 pass
             self.pages_since_image, self._edition_end_s = 0, -math.inf
-            yield from self._saving(everything := PageSet(numbers), records(), everything)
+            yield from self._saving(everything := PageSet(numbers), records(copy.fileno()), everything)
 
     def _save(self, numbers: PageSet, records: Iterable[ReplacedPages], whole: PageSet) -> None:
         self._continue_image()
