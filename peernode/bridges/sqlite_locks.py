@@ -22,6 +22,8 @@ WAL_WRITE_BYTE: Span = 120, 1
 """A connection in WAL mode locks this byte of the -shm file during a write transaction."""
 CHECKPOINT_BYTE: Span = 121, 1
 """A connection in WAL mode locks this byte of the -shm file during a checkpoint."""
+FILE_READER_BYTE: Span = 123, 1
+"""A connection in WAL mode has a read lock on this byte of the -shm file while it reads only the database file."""
 FLOCK = struct.Struct("hhqqi0q")
 
 

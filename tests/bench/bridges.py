@@ -27,6 +27,8 @@ from ..waiting import wait_until
 TIMEOUT_S = 1200.0
 CHANGES = 200
 IDLE_S = 10.0
+APPLICATIONS: list[sqlite3.Connection] = []
+"""An open connection to each file of `sql keep`, which gives it a lasting WAL."""
 
 
 def cpu_s(bridges: list[BridgeProcess]) -> float:
@@ -90,6 +92,8 @@ def keep(bridges: Bridges, megabytes: int) -> SqlSetup:
         "CREATE TABLE t (id integer PRIMARY KEY, n, pad); WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1"
         f" FROM n WHERE i < {megabytes * 1000}) INSERT INTO t SELECT i, 0, hex(randomblob(490)) FROM n",
     )
+    APPLICATIONS.append(application := sqlite3.connect(paths[0]))
+    application.executescript("PRAGMA journal_mode=WAL; PRAGMA schema_version")
     for node, path in zip(NODES, paths, strict=True):
         bridges.start(node, "sql", "keep", path)
     first_s = seconds_until(lambda: all("copy of n1's" in it.output for it in bridges.all[1:]), 0.1)

@@ -1,8 +1,9 @@
-"""Real applications that work on a SQLite file, for test_keep_sender_alarms.py. Usage: APPLICATION FILE
+"""Real applications that work on a SQLite file, for tests of the bridges. Usage: APPLICATION FILE
 
 Each line on standard input causes one piece of work, after which the program prints `done`.
 """
 
+import os
 import sys
 import threading
 from collections.abc import Iterator
@@ -21,7 +22,13 @@ def run_django(path: str) -> Iterator[None]:
     settings.configure(
         SECRET_KEY="test",
         INSTALLED_APPS=["django.contrib.auth", "django.contrib.contenttypes", "django.contrib.sessions"],
-        DATABASES={"default": {"ENGINE": "django.db.backends.sqlite3", "NAME": path}},
+        DATABASES={
+            "default": {
+                "ENGINE": "django.db.backends.sqlite3",
+                "NAME": path,
+                "OPTIONS": {"transaction_mode": "IMMEDIATE"},
+            }
+        },
     )
     django.setup()
     from django.contrib.auth.models import User
@@ -31,7 +38,7 @@ def run_django(path: str) -> Iterator[None]:
 
     call_command("migrate", verbosity=0)
     for number in count():
-        browser, user = Client(), User.objects.create(username=f"user{number}")
+        browser, user = Client(), User.objects.create(username=f"user{os.getpid()}-{number}")
         browser.force_login(user)
         connection.close()
         yield
@@ -44,13 +51,13 @@ def run_huey(path: str) -> Iterator[None]:
     """Tasks are queued and executed, and their results are taken. The connection stays open, in WAL mode."""
     from huey import SqliteHuey
 
-    huey = SqliteHuey(filename=path)
+    huey = SqliteHuey(filename=path, journal_mode=os.environ.get("JOURNAL_MODE", "wal"))
     pay = huey.task(name="pay")(lambda cents: "paid" * cents)
     while True:
         results = [pay(RANDOM.randint(1, 2000)) for _ in range(RANDOM.randint(1, 5))]
         yield
-        for _ in results:
-            huey.execute(huey.dequeue())
+        while task := huey.dequeue():
+            huey.execute(task)
         yield
         assert all(result.get() for result in results)
         yield

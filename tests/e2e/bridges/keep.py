@@ -34,6 +34,9 @@ from .running import NODES, TIMEOUT_S, BridgeProcess, Bridges, main, pause_for, 
 
 LEASE_S = 1.0
 ACCEPTED = "was replaced on the writer"
+NOTICE = re.compile(
+    "are now replicated|was replaced on the writer|was replaced by a file|was moved or replaced"
+)
 REPLACED = re.compile(f"{ACCEPTED}|was replaced by a file|version takes its place")
 TABLES = ("account", "transfer", "bulk", "sqlite_master")
 
@@ -275,8 +278,8 @@ class Reader:
 
 
 def last_state(bridge: BridgeProcess) -> str:
-    """Return the last line of a bridge's log, except the notice with which a writer goes on after a crash."""
-    return "".join([it for it in bridge.output.splitlines() if "are now replicated" not in it][-1:])
+    """Return the last line of a bridge's log, except the notices with which a writer goes on."""
+    return "".join([it for it in bridge.output.splitlines() if not NOTICE.search(it)][-1:])
 
 
 def play(bridges: Bridges, seed: int) -> str:

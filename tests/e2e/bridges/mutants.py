@@ -31,6 +31,7 @@ from peernode.bridges.sql_keep.copies import standby
 from peernode.bridges.sql_keep.copies.history import recorder, segments
 from peernode.bridges.sql_keep.failover import base_policy, writer
 from peernode.bridges.sql_keep.failover import roles as failover
+from peernode.bridges.sql_keep.passive.reader import PassiveFile
 from peernode.bridges.sql_keep.shared import base_image, page_patch, page_store, wal
 from peernode.bridges.sql_keep.shared.database import SqliteFile
 from peernode.bridges.sql_keep.shared.transfer import Transfer
@@ -215,6 +216,19 @@ def second_upload_fails() -> None:
         return run(*arguments)
 
     wrap_attribute(transfers.Upload, "run", upload)
+
+
+def sends_only_synced() -> None:
+    """End a writer that publishes a version of its file which it has not synced."""
+    synced = set()
+
+    def commit(original: Callable[..., Any], store: Any, head: Any, after: Any, writes: Any) -> Any:
+        if after and after.is_whole and after.total not in {*synced, head.total}:
+            sys.exit("a version was published before it was durable")
+        return original(store, head, after, writes)
+
+    wrap_attribute(PassiveFile, "sync", lambda sync, file: synced.add(file.checksums.total) or sync(file))
+    wrap_attribute(page_store.PageStore, "commit", commit)
 
 
 def no_wal_commits() -> None:

@@ -161,6 +161,13 @@ def test_the_next_writer_restores_the_journal_mode(bridges, mode, has_reader):
     assert saved(bridges.directory) == []
 
 
+def test_a_version_is_synced_before_it_is_published(bridges):
+    """Otherwise a power cut could leave the writer an older file, which would then replace the cluster's version."""
+    one, two, _, _ = start_pair(bridges, changes=("sends_only_synced",))
+    write(one, "PRAGMA synchronous=OFF; INSERT INTO t VALUES ('second')")
+    wait_for_values(two, "first", "second")
+
+
 def test_the_application_can_change_the_page_size(bridges):
     """That is possible only with a rollback journal."""
     one, two, _, _ = start_pair(bridges)

@@ -10,6 +10,7 @@ from random import Random
 import pytest
 
 from peernode.bridges.sql_keep.shared import base_image, page_patch
+from peernode.bridges.sql_keep.shared.database import SqliteFile
 from peernode.bridges.sql_keep.shared.page_checksums import PageChecksums
 from peernode.bridges.sql_keep.shared.page_fetcher import PageFetcher
 from peernode.bridges.sql_keep.shared.page_patch import PagePatch
@@ -39,6 +40,7 @@ def key_kinds(node, bridges):
     return {it.key.partition(b"/")[0].decode() for it in node.scan(keyspace=bridges.keyspace)} - {
         "head",
         "owner",
+        "journal",
     }
 
 
@@ -68,6 +70,8 @@ def test_a_first_copy_reports_progress_and_appears_only_when_complete(bridges):
         wait_for_value(lambda: key_kinds(node, bridges), {"base", "log"})
 
     assert bridges.command("sql", "verify", one).returncode == 0
+    with closing(SqliteFile(one)) as handed_over:
+        handed_over.set_read_only(False)
     write(one, "UPDATE t SET n = 1 WHERE id = 2000")
     difference, _ = json.loads(bridges.command("sql", "verify", one, "--json").stdout)["differences"]
     assert difference["why"].startswith("1 of ")

@@ -26,6 +26,7 @@ from ..shared.page_checksums import (
     ROLLBACK_MODE,
     SCHEMA_COOKIE_OFFSET,
     FileHead,
+    PageReader,
     flags_of,
     header_word,
 )
@@ -185,34 +186,39 @@ class PageShipper:
     def _publish_pages(
         self, pending: PageSet, after: FileHead, last_writes: dict[bytes, bytes | None]
     ) -> None:
-        """Append `pending` and all pages that change meanwhile to the log, and commit the head with the last chunk.
+        """Send the pages `pending`, and then the changes of a later snapshot if any were overwritten meanwhile."""
+        after, is_published = self._send(pending, self._file.read, after, last_writes)
+        if not is_published:
+            with self._file.holding_changes() as (held, read):
+                self._send(held, read, after, last_writes)
 
-        The initial upload writes directly to the page keys, because there is no earlier version to corrupt.
+    def _send(
+        self, pending: PageSet, read: PageReader, after: FileHead, last_writes: dict[bytes, bytes | None]
+    ) -> tuple[FileHead, bool]:
+        """Append pages to the log, and commit the head with the last chunk if they complete a snapshot.
+
+        Return the layout so far, and whether it was committed. The initial upload writes directly to the page keys,
+        because there is no earlier version to corrupt.
         """
-        file, reader = self._file, self._reader
-        while reader.page_bytes == after.page_bytes:
-            pending.update(file.take_changes())
-            pending.truncate(reader.page_count)
-            numbers = with_progress(pending, len(pending), after.page_bytes, "sending", self._report)
-            for chunk, is_last in chunks_of(numbers, file.read):
-                if not after.is_whole:
-                    writes, after = (
-                        as_pages(chunk),
-                        after._replace(stored_pages=max([after.stored_pages, *chunk])),
-                    )
-                elif chunk or not last_writes:
-                    writes = as_log(after.end, chunk)
-                    after = after._replace(end=after.end + 1, log_bytes=after.log_bytes + size_of(chunk))
-                else:
-                    writes = {}
-                if is_last and not reader.changed:
-                    self._commit(after, writes | last_writes)
-                    return
+        numbers = with_progress(pending, len(pending), after.page_bytes, "sending", self._report)
+        for chunk, is_last in chunks_of(numbers, read):
+            writes: dict[bytes, bytes | None] = {}
+            if not after.is_whole:
+                writes, after = (
+                    as_pages(chunk),
+                    after._replace(stored_pages=max([after.stored_pages, *chunk])),
+                )
+            elif chunk or not last_writes:
+                writes = as_log(after.end, chunk)
+                after = after._replace(end=after.end + 1, log_bytes=after.log_bytes + size_of(chunk))
+            if is_last and not self._reader.changed:
+                self._commit(after, writes | last_writes)
+                return after, True
+            if writes:
                 self._page_store.commit(self.head, None, writes)
-                if not after.is_whole:
-                    file.unpublished.difference_update(chunk)
-            pending.clear()
-        raise TransferCancelled
+            if not after.is_whole:
+                self._file.unpublished.difference_update(chunk)
+        return after, False
 
     def _report(self, transfer: Transfer) -> None:
         if self._bridge.is_stopped and not self.head.is_whole:

@@ -4,27 +4,31 @@ from __future__ import annotations
 
 import os
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, suppress
+from math import inf
+from tempfile import TemporaryFile
 
 from ...main_loop import Bridge, shortened
 from ...sqlite_damage import Verdict, judge_file
 from ..copies.standby import AUDIT_INTERVAL_S, LocalCopy
 from ..passive.file_mark import FileMark
+from ..passive.forced_pause import holding_checkpoints
 from ..passive.obstacles import NoSnapshot, Obstacle
 from ..passive.probes import generation_of, opened
 from ..passive.reader import RETRY_S, PassiveFile
 from ..sender.file_comparison import has_all_rows
-from ..shared.page_checksums import READ_ONLY_MODE, FileHead, flags_of
+from ..shared.page_checksums import READ_ONLY_MODE, FileHead, PageReader, flags_of
 from ..shared.page_collections import PageSet
 from ..shared.tamper_detection import FileTampered
 from ..shared.transfer import Transfer, TransferCancelled
-from ..shared.wal import DatabaseBusy
+from ..shared.wal import DatabaseBusy, write_all
 from .sealing import recover
 
 PAUSE_AFTER_S = 2.0
 """How long the writer waits for a pause in the application's commits before it forces one."""
 SNAPSHOT_WAIT_S = 10.0
-"""How long a transfer waits for the next snapshot, and how long none may succeed before that is a problem."""
+"""How long a stop waits for the last snapshot, and how long none may succeed before that is a problem."""
 
 
 class WriterFile:
@@ -61,7 +65,7 @@ class WriterFile:
         for topic in ("moved", "behind"):
             self._bridge.warn(topic, "")
 
-    def refresh(self) -> bool:
+    def refresh(self, while_paused: Callable[[], object] = bool) -> bool:
         """Try to take a snapshot, and return whether that has succeeded.
 
         Raises FileTampered if the file was removed, or replaced by one that cannot be used.
@@ -71,7 +75,7 @@ class WriterFile:
             self._audited_s = time.monotonic()
             reader.audit()
         reader.refresh()
-        reader.force_pause(PAUSE_AFTER_S)
+        reader.force_pause(PAUSE_AFTER_S, while_paused)
         if reader.obstacle is Obstacle.HOT_JOURNAL:
             recover(reader.path)
         if reader.obstacle is Obstacle.NO_DATABASE and reader.first_page:
@@ -84,15 +88,10 @@ class WriterFile:
 
     def await_snapshot(self) -> None:
         """Take a snapshot of the last commit. Raises DatabaseBusy if that takes longer than `SNAPSHOT_WAIT_S`."""
-        reader, until_s = self.reader, time.monotonic() + SNAPSHOT_WAIT_S
-        while True:
-            reader.hurry()
-            if self.refresh():
-                return
-            if reader.obstacle is not None and time.monotonic() > until_s:
-                raise DatabaseBusy(f"waiting for {reader.obstacle.awaited(reader.path.name)}")
-            reader.on_progress(Transfer("reading", 0, reader.page_count * reader.page_bytes))
-            time.sleep(RETRY_S)
+        until_s = time.monotonic() + SNAPSHOT_WAIT_S
+        self.reader.hurry()
+        while not self.refresh():
+            self._wait(until_s)
 
     def take_changes(self) -> PageSet:
         """Return the pages that snapshots have changed since the last call, and add them to `unpublished`."""
@@ -102,17 +101,54 @@ class WriterFile:
         return changed
 
     def read(self, number: int) -> bytes:
-        """Return a page of the snapshot, or of a later one if the application has overwritten it meanwhile.
+        """Return a page of the snapshot. One that the application has overwritten is zeros, and counts as changed."""
+        if number <= self.reader.page_count:
+            try:
+                return self.reader.read(number)
+            except NoSnapshot:
+                self.reader.changed.update([number])
+        return bytes(self.reader.page_bytes)
 
-        Raises TransferCancelled if the page size has changed.
+    @contextmanager
+    def holding_changes(self) -> Iterator[tuple[PageSet, PageReader]]:
+        """Yield the changed pages of a new snapshot, and a reader of a temporary copy that nothing can overwrite.
+
+        Copying is much faster than sending, so it catches up with an application that never pauses.
         """
         reader, size = self.reader, self.reader.page_bytes
-        while reader.page_bytes == size:
-            try:
-                return reader.read(number) if number <= reader.page_count else bytes(size)
-            except NoSnapshot:
-                self.await_snapshot()
-        raise TransferCancelled
+        held, missing = PageSet(), PageSet()
+
+        def copy() -> None:
+            if reader.page_bytes != size:
+                raise TransferCancelled
+            changed = self.take_changes()
+            for numbers in (held, missing):
+                numbers.update(changed)
+                numbers.truncate(reader.page_count)
+            for number in PageSet(missing):
+                with suppress(NoSnapshot):
+                    write_all(spool.fileno(), reader.read(number), (number - 1) * size)
+                    missing.difference_update([number])
+
+        with TemporaryFile(dir=reader.path.parent) as spool:
+            until_s = time.monotonic() + SNAPSHOT_WAIT_S
+            while missing or reader.changed:
+                with holding_checkpoints(reader.path):
+                    if has_snapshot := self.refresh(copy):
+                        copy()
+                if has_snapshot:
+                    reader.on_progress(Transfer("reading", 0, len(missing) * size))
+                else:
+                    is_patient = reader.obstacle is Obstacle.BUSY and not self._bridge.is_stopped
+                    self._wait(inf if is_patient else until_s)
+            yield held, lambda number: os.pread(spool.fileno(), size, (number - 1) * size)
+
+    def _wait(self, until_s: float) -> None:
+        reader = self.reader
+        if reader.obstacle is not None and time.monotonic() > until_s:
+            raise DatabaseBusy(f"waiting for {reader.obstacle.awaited(reader.path.name)}")
+        reader.on_progress(Transfer("reading", 0, reader.page_count * reader.page_bytes))
+        time.sleep(RETRY_S)
 
     def _judge_replacement(self) -> None:
         """Save the cluster's version before a file that has replaced the database is published, if it lacks rows."""

@@ -15,7 +15,7 @@ from __future__ import annotations
 
 import os
 import time
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from contextlib import suppress
 from heapq import nlargest
 from pathlib import Path
@@ -167,8 +167,11 @@ class PassiveFile:
         finally:
             self.former.refresh()
 
-    def force_pause(self, after_s: float) -> None:
-        """Lock the file for one scan, if the application's writes have prevented every snapshot for `after_s`."""
+    def force_pause(self, after_s: float, on_snapshot: Callable[[], object] = bool) -> None:
+        """Lock the file for one scan, if the application's writes have prevented every snapshot for `after_s`.
+
+        `on_snapshot` runs before the lock is released.
+        """
         if self.obstacle is not Obstacle.BUSY or self._open is None:
             return
         if time.monotonic() < max(self._snapshot_s + after_s, self._pause_due_s):
@@ -177,7 +180,8 @@ class PassiveFile:
         if not self.await_snapshot(0):
             with forced_pause(self.path, uses_wal=uses_wal(self.path, header)) as is_paused:
                 began_s = time.monotonic()
-                self.await_snapshot(is_paused * 2 * SETTLE_NS / 1e9)
+                if self.await_snapshot(is_paused * 2 * SETTLE_NS / 1e9):
+                    on_snapshot()
         self._pause_due_s = time.monotonic() + max(after_s, (time.monotonic() - began_s) / PAUSED_SHARE)
 
     def await_snapshot(self, timeout_s: float) -> bool:

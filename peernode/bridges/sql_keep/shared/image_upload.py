@@ -26,7 +26,7 @@ def uploaded_image(
     """Upload a file's pages as a blob, and yield the reference to it once a key may refer to the blob.
 
     The caller must set the reference's `generation`, and store it within the block. `checksums` may move on to later
-    snapshots, but must describe each page when `read` returns it. The chunks that `old` has are not read.
+    snapshots, but must describe each page that `read` returns, unless that is zeros.
     """
     count = len(checksums)
     with blobs.upload(unshared_bytes(old, checksums, page_bytes)) as upload:
@@ -39,9 +39,7 @@ def uploaded_image(
                 pages, sums = [], array("Q")
                 for number in numbers:
                     pages.append(page := read(number))
-                    sums.append(
-                        checksums.get(number) or page_checksum(number, page)
-                    )  # the file may have shrunk
+                    sums.append((any(page) and checksums.get(number)) or page_checksum(number, page))
                 total = reduce(xor, sums)
                 upload.add(pack_chunk(pages, sums))
             totals.append(total)

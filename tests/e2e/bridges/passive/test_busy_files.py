@@ -84,6 +84,18 @@ def test_short_connections_in_wal_mode_are_paused(bridges):
     wait_for_last_commit(till, copy)
 
 
+@pytest.mark.long(except_for=["short connections"])
+@pytest.mark.parametrize("case", ["rollback journal", "short connections", "lasting WAL"])
+def test_a_failover_writer_sends_a_file_without_pauses(bridges, case):
+    """The application overwrites pages all over the file, also during the first copy, and gets no error."""
+    till, copy, _ = start(bridges, WAL * (case != "rollback journal"))
+    with writing(till, RETOUCH, "SELECT length(randomblob(200000))", is_short=case != "lasting WAL"):
+        bridges.start("n1", "sql", "keep", till, "--ttl", "1m")
+        wait_for_progress(copy)
+    wait_for_last_commit(till, copy)
+    assert rows(copy, "PRAGMA integrity_check") == [("ok",)]
+
+
 @pytest.mark.long
 @pytest.mark.parametrize("case", ["rollback journal", pytest.param("read-only mount", marks=needs_root)])
 @pytest.mark.usefixtures("sender_node")
