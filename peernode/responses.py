@@ -99,7 +99,7 @@ class Clock(TypedDict):
     """Whether no majority of clocks agrees, as with two nodes that differ. The local clock may be right."""
     offsets_ms: dict[str, int]
     held_back: list[str]
-    """Members whose writes this node defers because their timestamps are in the future."""
+    """Members whose writes a node of version 1.0 defers. Later versions defer none."""
 
 
 class ConditionsStatus(TypedDict):

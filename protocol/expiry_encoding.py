@@ -119,6 +119,11 @@ def with_counter_flag(timestamp: int) -> int:
     return _COUNTER_FLAG + timestamp
 
 
+def without_counter_flag(refreshes: int) -> int:
+    """Return the timestamp in a `refreshes` value."""
+    return refreshes & _COUNTER_FLAG - 1
+
+
 def ephemeral_expiry(run: int, silence_s: int) -> int:
     """Return the `expires_ms` of an ephemeral entry, given its author's run id and a silence timeout."""
     return _EPHEMERAL + pack_run_and_silence(run, silence_s)

@@ -1,7 +1,7 @@
 """Remembers a time that has certainly passed, so that clocks which have lost time cannot take cluster time back.
 
 Clocks lose time together: in a power cut, or when virtual machines are paused. They then outvote a right clock, and
-its node would retract correct entries (recovery/clock_repair.py). Votes cannot tell such a clock from a fast one, but
+expired keys and credentials would be served again. Votes cannot tell such a clock from a fast one, but
 its history can, because a fast clock has never been confirmed. A time is *proven* once a synchronized clock has shown
 it, or this node's clock and those of most members. The proof is advanced by the monotonic clock, and is stored
 (recovery/clock_record.py).

@@ -129,7 +129,7 @@ def clock_view(api: Api) -> Clock:
         "suspect": skew.is_suspect,
         "disputed": skew.is_disputed,
         "offsets_ms": {name_of(api, node): round(offset) for node, offset in skew.offsets_ms.items()},
-        "held_back": sorted({name_of(api, node) for node in api.store.queries.deferred_authors}),
+        "held_back": [],
     }
 
 

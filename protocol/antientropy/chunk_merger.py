@@ -177,7 +177,7 @@ class ChunkMerger:
 
         self._peers.on_heads_announced(turn, session.link, as_heads(session.cut))
         trailer = chunk.manifest_trailer
-        if self._reconciler.is_plausible(trailer) and self._reconciler.reconcile(
+        if self._reconciler.is_plausible(trailer, turn.now) and self._reconciler.reconcile(
             turn, manifest, session, trailer, complete
         ):
             # Other sessions could bring back what the manifest removes. They resume afterwards.
@@ -286,4 +286,3 @@ class EntryMerger:
             self._deferral.await_write_gate(turn)
         if damaged.parked:
             damaged.release(turn, {(entry.keyspace, entry.key) for entry in entries})
-        session.has_deferred = session.has_deferred or origin in self._replica.future.deferred

@@ -21,7 +21,7 @@ class DeferralWait:
     """Decides when to pull again after entries had to be deferred. The pause doubles while the cause lasts.
 
     There are two causes: this node may not write yet, or a peer knows later voters of a keyspace with a floor. The
-    entry that names those voters can be held up for long, by a clock that is ahead or by a full disk.
+    entry that names those voters can be held up for long by a full disk.
     """
 
     def __init__(self, config: Config, floors: Floors, write_gate: WriteGate) -> None:

@@ -8,12 +8,12 @@ early side, so in doubt the value survives.
 
 from __future__ import annotations
 
-from ..clock import HybridClock
 from ..config import Config
 from ..core.component import Component
 from ..core.rows import RecordRow
 from ..core.turn import Turn
 from ..errors import RequestError
+from ..hybrid_clock import HybridClock
 from ..limits import PEER_WATERMARKS_MAX
 from ..membership.cluster_view import ClusterView
 from ..replica.replica import Replica

@@ -52,7 +52,7 @@ from ..replica.observers import MergeObserver
 from ..replica.replica import Replica
 from ..replica.store import Origin, Store
 from ..replica.vector_checkpoints import Vector
-from ..types import CommitNumber, FullKey
+from ..types import CommitNumber, FullKey, Instant
 from .older_writes import OlderWrites
 from .pre_horizon import PreHorizonEntries
 from .pull_session import PullSession
@@ -156,11 +156,11 @@ class Reconciler(Component, MergeObserver):
                 self._replica.drop(turn, old)
                 self._replica.merge(turn, origin, [entry], include_covered=True)
 
-    def is_plausible(self, trailer: ManifestTrailer) -> bool:
-        """Return whether none of a manifest's horizons lies in the future."""
+    def is_plausible(self, trailer: ManifestTrailer, now: Instant) -> bool:
+        """Return whether a manifest's tombstones were purged in the past, and had possible timestamps."""
         latest_ms = self._replica.digests.swept_ms + AHEAD_MAX_MS
         return all(
-            max(timestamp_ms(horizon.timestamp), horizon.dead_since_ms) <= latest_ms
+            horizon.dead_since_ms <= latest_ms and self._replica.clock.is_possible(horizon.timestamp, now)
             for horizon in trailer.horizons
         )
 

@@ -38,11 +38,13 @@ from .layout import (
 class TimestampRewriter:
     """Replaces the future timestamps embedded in collection rows, after it has been shown all of them.
 
-    `cutoff` is the correct time as a timestamp, and `latest_ms` is the latest time that the wrong clock has shown.
+    Timestamps after `cutoff` are replaced. `time_ms` is the correct time, and `latest_ms` is the latest time that the
+    wrong clock has shown.
     """
 
-    def __init__(self, cutoff: int, latest_ms: int) -> None:
-        self._cutoff, self._latest_ms = cutoff, latest_ms
+    def __init__(self, cutoff: int, time_ms: int, latest_ms: int) -> None:
+        self._cutoff = cutoff
+        self._time_ms, self._latest_ms = time_ms, latest_ms
         self._future_orders: list[bytes] = []
 
     def note(self, entry: Entry) -> None:
@@ -64,7 +66,9 @@ class TimestampRewriter:
         is_floor = is_header(entry) or (entry.value is None and not entry.is_counter)
         return entry.write_hlc if is_floor else entry.hlc, True
 
-    def rewritten_value(self, entry: Entry, new_timestamp: Callable[[], int]) -> bytes | None:
+    def rewritten_value(
+        self, entry: Entry, new_timestamp: Callable[[], int], *, has_right_expiry: bool
+    ) -> bytes | None:
         """Return the entry's value with any embedded future timestamps replaced.
 
         A collection's TTL keeps its duration, unless it had already expired according to the wrong clock.
@@ -73,10 +77,13 @@ class TimestampRewriter:
         if full_key is None or command_timestamp_of(entry) <= self._cutoff:
             return entry.value
         if row_kind(entry.key) is None:
-            deadline_ms, now_ms = deadline_of(entry), timestamp_ms(self._cutoff)
-            ttl_ms = deadline_ms - timestamp_ms(entry.hlc) if deadline_ms > self._latest_ms else 0
+            deadline_ms, now_ms = deadline_of(entry), self._time_ms
+            ttl_ms = (
+                deadline_ms - max(now_ms, timestamp_ms(entry.hlc)) if deadline_ms > self._latest_ms else 0
+            )
             written = written_of(entry) if written_of(entry) <= self._cutoff else new_timestamp()
-            return encode_ttl(written, full_key[1], now_ms + max(ttl_ms, 0), new_timestamp())
+            deadline_ms = deadline_ms if has_right_expiry else now_ms + max(ttl_ms, 0)
+            return encode_ttl(written, full_key[1], deadline_ms, new_timestamp())
         try:
             member = decode_member(entry)
         except MalformedRow:

@@ -91,6 +91,11 @@ class FloorGuard:
             (entry.keyspace, entry.key)
         )
 
+    def newest_row_timestamp(self, full_key: FullKey, after: int) -> int:
+        if full_key[0] in INTERNAL_KEYSPACES or not self._parts.collection_gate.has_rows:
+            return 0
+        return self._parts.collection_reader.newest_written(prefix_of(full_key), after)
+
     def sweep(self, turn: Turn, entry: Entry, rows_max: int) -> bool:
         with suppress(*ROW_ERRORS):
             is_row = entry.keyspace == MEMBERS_KEYSPACE

@@ -146,6 +146,18 @@ class CollectionReader:
         staged = self._staged_above(prefix, group, floor, time_ms)
         return max(chain(staged, islice(self.skip_replaced(rows, []), 1)), key=written_of, default=None)
 
+    def newest_written(self, prefix: bytes, after: int) -> int:
+        """Return when the newest row with a value was written, visible or not, or 0 if none was after `after`."""
+        rows = [*self.staged_rows(prefix).values()]
+        for group in (ttl_key(prefix), *(group_of(prefix, kind) for kind in CollectionKind)):
+            stored = self._store.member_rows(
+                [group], last_position(after), POSITION_MAX, 0, [], descending=True
+            )
+            rows += islice(stored, 1)
+        return max(
+            (written_of(row) for row in rows if not self._replica.retractions.is_retracted(row)), default=0
+        )
+
     def rows_above(self, prefix: bytes, kind: CollectionKind, floor: int, time_ms: int) -> Iterator[Entry]:
         """Yield the live member rows of `kind` written after the timestamp `floor`, in no particular order."""
         group = group_of(prefix, kind)

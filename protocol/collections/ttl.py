@@ -24,14 +24,15 @@ node has not seen for ten minutes.
 
 from __future__ import annotations
 
-from ..clock import HybridClock
+from ..clock import COUNTER_BITS
 from ..core.rows import Entry
 from ..core.turn import Turn
+from ..hybrid_clock import HybridClock
 from ..keyspaces.definitions import MEMBERS_KEYSPACE
 from ..replica.replica import Replica
 from ..replica.write_provenance import pack_source, source_of
 from .cache import CachedView, CollectionCache
-from .layout import deadline_of, encode_ttl, is_header, ttl_key, written_of
+from .layout import command_timestamp_of, deadline_of, encode_ttl, is_header, ttl_key, written_of
 
 
 class TtlWriter:
@@ -49,8 +50,12 @@ class TtlWriter:
         """
         member = self._cache.latest_member(view, self._clock.time.time_ms(turn.now))
         if member is not None:
+            # Neither a retracted member nor `above` may take this row into the future.
+            limit = self._clock.max_acceptable(turn.now)
+            is_void = written_of(member) > limit and self._replica.retractions.is_retracted(member)
+            written = self._clock.tick(turn.now) if is_void else written_of(member)
             source = source_of(member) or pack_source(member.origin, member.seq)
-            self._stage(turn, key, view, deadline_ms, written_of(member), source, above)
+            self._stage(turn, key, view, deadline_ms, written, source, above if above <= limit else 0)
 
     def rewrite(self, turn: Turn, key: bytes, view: CachedView) -> None:
         """Rewrite the TTL row with a new command timestamp and the same deadline.
@@ -59,6 +64,16 @@ class TtlWriter:
         """
         if (row := view.ttl_row) is not None:
             self._stage(turn, key, view, deadline_of(row), written_of(row), source_of(row))
+
+    def move(self, turn: Turn, key: bytes, row: Entry, newest: int, deadline_ms: int) -> None:
+        """Change the deadline of a TTL row, so that it loses against later commands for the same members.
+
+        `newest` is the timestamp of the newest member, which has to expire too.
+        """
+        commanded = max(command_timestamp_of(row) + 1, newest if newest > deadline_ms << COUNTER_BITS else 0)
+        self._clock.try_observe(commanded, turn.now)
+        value = encode_ttl(written_of(row), key, deadline_ms, commanded)
+        self._replica.refresh_in_place(turn, row, value, 0, row.value_hlc)
 
     def clear(self, turn: Turn, view: CachedView) -> None:
         """Cancel every TTL that any node set on the former members of a collection that is now empty."""
@@ -72,7 +87,6 @@ class TtlWriter:
         rank = 0 if current is None else current.value_hlc
         if view.ttl_row is not None or emptied_at > max(rank, view.floor):
             full_key, rank = (MEMBERS_KEYSPACE, ttl_key(view.prefix)), max(rank, emptied_at, view.floor)
-            self._clock.try_observe(rank, turn.now)
             self._replica.put_over(turn, full_key, current, None, 0, rank)
 
     def _stage(
@@ -87,17 +101,14 @@ class TtlWriter:
     ) -> None:
         current = self._current(view)
         rank = max(written, above + 1, self._lowest_rank(view, current))
-        if current is not None:
-            self._clock.observe(current.hlc)
-        self._clock.try_observe(rank, turn.now)
-        timestamp = self._clock.tick(turn.now)
-        # The member's timestamp may be in the future, and retracted.
-        written = min(written, timestamp - 1)
-        rank = min(rank, timestamp - 1)
+        full_key = MEMBERS_KEYSPACE, ttl_key(view.prefix)
+        # The expiry removes the members up to this timestamp, which may be in the future.
+        owner = int.from_bytes(view.prefix[:8]), key
+        above = max(rank, self._replica.timestamp_to_exceed(MEMBERS_KEYSPACE, current, turn.now))
+        timestamp = self._replica.timestamp_for(owner, view.entry, turn.now, above)
         value = encode_ttl(written, key, deadline_ms, timestamp) if deadline_ms else None
         row = Entry(
-            MEMBERS_KEYSPACE,
-            ttl_key(view.prefix),
+            *full_key,
             timestamp,
             *self._replica.origin,
             0,

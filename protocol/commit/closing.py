@@ -15,9 +15,9 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import NamedTuple
 
-from ..clock import HybridClock
 from ..config import Config
 from ..core.turn import Turn
+from ..hybrid_clock import HybridClock
 from ..types import NodeId
 from ..wire.fields import Heads
 from .interfaces import CommittedStore, Timers, VoterConfig

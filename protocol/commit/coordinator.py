@@ -22,10 +22,10 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import TYPE_CHECKING
 
-from ..clock import HybridClock
 from ..config import Config
 from ..core.turn import Turn
 from ..errors import Outcome, RequestError
+from ..hybrid_clock import HybridClock
 from ..limits import TXN_TASKS_MAX
 from ..request_digests import REUSED_ID
 from ..types import FullKey, NodeId

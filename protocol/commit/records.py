@@ -12,10 +12,11 @@ from math import inf
 
 import msgspec
 
-from ..clock import HybridClock, timestamp_ms
+from ..clock import timestamp_ms
 from ..config import Config
 from ..core.rows import RecordRow
 from ..core.turn import Turn
+from ..hybrid_clock import HybridClock
 from ..limits import (
     OUTCOME_TAKEOVER_S,
     REQUEST_ITEMS_KEPT_MAX,

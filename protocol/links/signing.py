@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from collections.abc import Callable, Collection
 
-from ..clock import HybridClock
 from ..core.effects import Disconnect, Effect, Send
 from ..core.turn import Outgoing, SendAndClose
 from ..gossip import Gossip
+from ..hybrid_clock import HybridClock
 from ..keepalive_hook import ProgressReporter
 from ..types import Keys, LinkId
 from ..wire.envelope import EnvelopeSigner

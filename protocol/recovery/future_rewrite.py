@@ -11,14 +11,16 @@ from collections.abc import Callable, Iterator
 
 import msgspec
 
-from ..clock import HybridClock, timestamp_ms
+from ..clock import timestamp_ms
 from ..collections.clock_repair import TimestampRewriter
 from ..core.rows import Entry
 from ..core.turn import Turn
+from ..hybrid_clock import HybridClock
 from ..limits import REPAIR_STEP_BYTES_MAX
 from ..replica.entry import row_bytes
 from ..replica.replica import Replica
 from ..replica.store import Store
+from ..wire.fields import COUNTER_MAX
 
 READ_COST_BYTES, WRITE_COST_BYTES = 400, 4000
 """What reading and rewriting a row count besides its size, so that a step reads 10,000 rows or rewrites 1,000."""
@@ -35,12 +37,21 @@ class RewritePlan(msgspec.Struct, frozen=True, array_like=True):
 
     These are the entries of `lineages` after the timestamp `cutoff`, except those that `earlier` had retracted
     already. `latest_ms` is the latest time that the wrong clock has shown. What had expired by then stays expired.
+    `time_ms` is the corrected time, or 0 if that is the time of `cutoff`. The entries after `fast_until`, a lineage
+    and a sequence number, have right expiries. `last` is the last new timestamp so far.
     """
 
     cutoff: int
     latest_ms: int
     lineages: list[int]
     earlier: RetractionCutoffs
+    time_ms: int = 0
+    fast_until: tuple[int, int] = (COUNTER_MAX, 0)
+    last: int = 0
+
+    @property
+    def corrected_ms(self) -> int:
+        return self.time_ms or timestamp_ms(self.cutoff)
 
 
 class FutureRewrite:
@@ -64,7 +75,7 @@ class FutureRewrite:
         self._without_timestamp_after = without_timestamp_after
         self._node = replica.origin[0]
         self._earlier = dict(plan.earlier)
-        self._rewriter = TimestampRewriter(plan.cutoff, plan.latest_ms)
+        self._rewriter = TimestampRewriter(plan.cutoff, plan.corrected_ms, plan.latest_ms)
         self._staged = {(e.lineage, e.seq): e for e in filter(self._is_planned, replica.staged_entries())}
         self._unread = dict.fromkeys(plan.lineages, 0)
         """For each lineage that is not read to its end, the last sequence number that has been read."""
@@ -72,6 +83,7 @@ class FutureRewrite:
         """The sort key, lineage and sequence number of each entry, packed into one number to save memory."""
         for entry in self._staged.values():
             self._note(entry)
+        self.last = max(plan.cutoff, plan.last)
         self.count = 0
         """How many entries have been rewritten."""
 
@@ -132,16 +144,27 @@ class FutureRewrite:
 
     def _rewrite(self, turn: Turn, entry: Entry) -> None:
         """Write an entry again. A live one keeps its full TTL, and one that had expired becomes a delete."""
-        cutoff, cutoff_ms = self._plan.cutoff, timestamp_ms(self._plan.cutoff)
+        cutoff, cutoff_ms = self._plan.cutoff, self._plan.corrected_ms
         # If only the timestamp was ahead, the expiry comes from a time that had been corrected already.
-        has_right_expiry = entry.has_expiry and entry.expires_ms < timestamp_ms(entry.hlc)
+        is_later = (entry.lineage, entry.seq) > self._plan.fast_until
+        has_right_expiry = entry.has_expiry and (is_later or entry.expires_ms < timestamp_ms(entry.hlc))
         if (has_right_expiry and entry.value is not None) or entry.is_live_at(self._plan.latest_ms):
-            value = self._rewriter.rewritten_value(entry, lambda: self._clock.tick(turn.now))
-            shift_ms = timestamp_ms(entry.hlc) - cutoff_ms if entry.has_expiry and not has_right_expiry else 0
+            value = self._rewriter.rewritten_value(
+                entry, lambda: self._next_timestamp(turn), has_right_expiry=is_later
+            )
+            lead_ms = max(0, timestamp_ms(entry.hlc) - cutoff_ms)
+            shift_ms = lead_ms if entry.has_expiry and not has_right_expiry else 0
             expires_ms = entry.expires_ms - shift_ms
         elif entry.is_counter:  # a plain delete would make the counter's rows visible again
             value, expires_ms = entry.value, min(entry.expires_ms, cutoff_ms)
         else:
             value, expires_ms = None, entry.expires_ms if entry.is_versioned else 0
         refreshes = entry.refreshes if entry.refreshed_hlc <= cutoff else entry.refreshes_for(0)
-        self._replica.put(turn, (entry.keyspace, entry.key), value, expires_ms, refreshes)
+        written = self._replica.put(
+            turn, (entry.keyspace, entry.key), value, expires_ms, refreshes, self.last
+        )
+        self.last = max(self.last, written.hlc)
+
+    def _next_timestamp(self, turn: Turn) -> int:
+        self.last = self._clock.tick_above(self.last, turn.now)
+        return self.last

@@ -1,4 +1,4 @@
-"""Decides when the clocks have shown that this node's timestamps are in the future (see clock_repair.py)."""
+"""Decides when the clocks have shown that this node's timestamps are in the future (see ttl_mover.py)."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ class FutureTimestampJudge:
         self._started_s = self._ahead_since_s = inf
 
     def is_wrong(self, last_ms: int, is_ahead: bool, peer_count: int, now: Instant) -> bool:
-        """Return whether the node must retract its entries. To be called at every tick.
+        """Return whether the node has written under a fast clock. To be called at every tick.
 
         `last_ms` is the time of its highest timestamp, and `is_ahead` whether cluster time puts that in the future.
         """

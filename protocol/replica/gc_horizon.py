@@ -99,6 +99,10 @@ class CollectionGcRules(Protocol):
         """
         ...
 
+    def newest_row_timestamp(self, full_key: FullKey, after: int) -> int:
+        """Return when the newest of a key's collection rows was written, or 0 if none was after `after`."""
+        ...
+
     def keeps_live_members(self, entry: Entry) -> bool:
         """Return whether `entry` is a collection's TTL, and members from the time of that TTL remain."""
         ...

@@ -1,7 +1,7 @@
 """Tracks the entries that their authors have withdrawn (retracted), because their timestamps were in the future.
 
-A node that wrote with a clock in the future retracts those entries once its clock is corrected (see
-recovery/clock_repair.py). A retraction names a writer id (lineage) and a cutoff: every entry of that lineage with a
+A leaf that wrote with a clock in the future retracts those entries (see recovery/clock_repair.py), and so did the
+members of version 1.0. A retraction names a writer id (lineage) and a cutoff: every entry of that lineage with a
 later timestamp is retracted, and loses against any entry that is not.
 
 Each retraction is a row of the system keyspace that is never changed or deleted. The author also *announces* those of

@@ -271,13 +271,8 @@ def check_quorums(api: Api) -> Iterator[NodeFinding]:
 
 
 def check_replication(api: Api) -> Iterator[NodeFinding]:
-    """Yield findings for writes deferred because of future timestamps, and seeds that refuse this node."""
+    """Yield findings for seeds that refuse this node."""
     own_name = api.node.config.name
-    for name in sorted({api.node.label_of(node) for node in api.store.queries.deferred_authors}):
-        text = f"writes from {name} are deferred because their timestamps are in the future"
-        yield problem(
-            "clock", f"{name} ahead", text, f"check the clock of {name} with `date`", is_public=True
-        )
     for address, failure in api.runtime.links.dialer.refusing_seeds.items():
         text = f"the seed {address} refuses this node: {failure.detail}"
         yield warning(

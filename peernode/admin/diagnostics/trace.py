@@ -48,7 +48,7 @@ def trace_key(api: Api, keyspace: str, key: bytes) -> KeyTrace:
         "since_ms": records[0].at_ms
         if len(records) == TRACE_RECORDS_MAX
         else api.runtime.write_trace.since_ms,
-        "held_back": sorted({name_of(api, node) for node in api.store.queries.deferred_authors}),
+        "held_back": [],
     }
 
 

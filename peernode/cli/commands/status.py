@@ -91,7 +91,6 @@ def status(context: Context, of_all: bool) -> None:
         "cluster": info["cluster_id"],
         "up": format_age(info["uptime_ms"]),
         "clock": clock_text(info["clock"]),
-        "held back": deferred_text(info["clock"]),
         "loop lag": f"{info['loop_lag_ms']:.1f} ms",
         "refused": refused or "-",
         "version": f"{info['version']} (protocol {info['protocol']})",
@@ -141,12 +140,6 @@ def clock_text(clock: Clock) -> str:
         )
     text = f"suspect: cluster time differs from this clock by {clock['correction_ms'] / 1000:+.1f} s"
     return f"{text} (others: {offsets})" if offsets else text
-
-
-def deferred_text(clock: Clock) -> str:
-    """Return a message naming the members whose writes are deferred for future timestamps, or ""."""
-    names = ", ".join(clock["held_back"])
-    return names and f"writes from {names} are deferred while their timestamps are in the future"
 
 
 @client_command("health")

@@ -75,8 +75,8 @@ def trace(context: Context, key: str, keyspace: str | None, version: str | None,
 
     With --json, each write has `steps` with the fields node, at_ms, cause and what. `what` is one of: taken (from a
     client), stored, fetched (from the node in `cause`), lost or replaced (by the version in `cause`), erased
-    (expired), dropped (tombstone purged), skipped (a later write arrived first), lacks, held back (timestamp in the
-    future), silent (no response), and holds or forgotten (present or absent, and older than the node's history).
+    (expired), dropped (tombstone purged), skipped (a later write arrived first), lacks, held back (by a node of
+    version 1.0), silent (no response), and holds or forgotten (present or absent, and older than the node's history).
 
     \b
     peernode trace color

@@ -161,8 +161,7 @@ class SnapshotReceiver:
         with self._store.snapshot():
             self._finish_scrub(turn)
             if rows.keys:
-                if not self._replica.future.try_observe(max(rows.hlcs), turn.now):
-                    return False
+                self._replica.observe_peer(rows.hlcs, turn.now)
                 contested = insert_rows(turn, self._replica, self._store, rows, block.bucket_sums())
                 session.rows += len(rows.keys) - len(contested)
                 entries += sorted(contested, key=attrgetter("node", "lineage", "seq"))

@@ -41,7 +41,7 @@ class Sharding:
     ) -> None:
         self.map = ShardMap(membership, root.keyspaces, root.replica.origin[0], root.identity.run)
         host = ShardHost(root, membership, self.map, PullScheduler(), ReplicaRoom(root.disk), count(1), rng)
-        self.replicas = LocalReplicas(host.pulls)
+        self.replicas = LocalReplicas(host.pulls, root.time.steps)
         self.replica_links = ReplicaLinks(membership.dialer.overlay, self.map, self.replicas)
         self.router = ShardRequestRouter(membership, root.keyspaces, self.map, self.replicas)
         self.supervisor = ShardSupervisor(host, self.replicas)

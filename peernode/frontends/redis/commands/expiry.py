@@ -20,15 +20,20 @@ def invalid_time_error(name: str) -> CommandError:
     return CommandError(f"ERR invalid expire time in '{name}' command")
 
 
-def parse_deadline_ms(session: RedisSession, name: str, text: bytes, unit_ms: int, is_absolute: bool) -> int:
+def parse_deadline_ms(
+    session: RedisSession, name: str, text: bytes, unit_ms: int, is_absolute: bool, key: bytes = b""
+) -> int:
     """Convert the expiry argument of a write such as SET EX into an absolute time in milliseconds.
 
-    Raises `CommandError` unless the argument is a positive integer within range.
+    `key` is the key that gets this expiry. Raises `CommandError` unless the argument is a positive integer within
+    range.
     """
     value = parse_int(text) * unit_ms
     expires_ms = value if is_absolute else value + session.context.time_ms
     if value <= 0 or expires_ms > INT64_MAX:
         raise invalid_time_error(name)
+    if is_absolute:
+        session.context.api.node.fix_expiry(key, expires_ms)
     return min(expires_ms, TIME_MS_MAX)
 
 
@@ -50,6 +55,8 @@ def expire_command(name: str, unit_ms: int, *, is_absolute: bool) -> Command:
         expires_ms = value if is_absolute else value + session.context.time_ms
         if not INT64_MIN <= value <= INT64_MAX or expires_ms > INT64_MAX:
             raise invalid_time_error(name)
+        if is_absolute:
+            session.context.api.node.fix_expiry(arguments[1], expires_ms)
         state = session.database.state(arguments[1])
         if state is None or not conditions_hold(conditions, state.deadline_ms or None, expires_ms):
             return ZERO

@@ -40,6 +40,8 @@ def hexpire_command(name: str, unit_ms: int, *, is_absolute: bool) -> Command:
             raise CommandError("ERR invalid expire time, must be >= 0")
         if (expires_ms := value * unit_ms + (0 if is_absolute else now_ms)) > EXPIRES_MS_MAX:
             raise invalid_time_error(name)
+        if is_absolute:
+            session.context.api.node.fix_expiry(arguments[1], expires_ms)
         conditions = {arguments[3].upper()} & set(CONDITIONS)
         is_expired, results = expires_ms <= now_ms, []
         changes: dict[bytes, bytes | None] = {}

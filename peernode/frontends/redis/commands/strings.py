@@ -76,7 +76,7 @@ def set_(session: RedisSession, arguments: list[bytes]) -> bytes:
         return OK
     options = parse_set_options(arguments[3:], (b"NX", b"XX", b"GET", b"KEEPTTL"), b"KEEPTTL")
     expires_ms = (
-        parse_deadline_ms(session, "set", options.expiry[1], *EXPIRY_OPTIONS[options.expiry[0]])
+        parse_deadline_ms(session, "set", options.expiry[1], *EXPIRY_OPTIONS[options.expiry[0]], arguments[1])
         if options.expiry
         else 0
     )
@@ -89,7 +89,7 @@ def set_as_write(session: RedisSession, arguments: list[bytes]) -> tuple[bytes, 
         return arguments[2], 0
     if len(arguments) != 5 or (unit := EXPIRY_OPTIONS.get(arguments[3].upper())) is None:
         return None
-    expires_ms = parse_deadline_ms(session, "set", arguments[4], *unit)
+    expires_ms = parse_deadline_ms(session, "set", arguments[4], *unit, arguments[1])
     return (arguments[2], expires_ms) if expires_ms > session.context.time_ms else None
 
 
@@ -147,7 +147,7 @@ def getex(session: RedisSession, arguments: list[bytes]) -> bytes:
         return session.null
     if options.expiry is not None:
         expires_ms = parse_deadline_ms(
-            session, "getex", options.expiry[1], *EXPIRY_OPTIONS[options.expiry[0]]
+            session, "getex", options.expiry[1], *EXPIRY_OPTIONS[options.expiry[0]], arguments[1]
         )
         if expires_ms <= session.context.time_ms:
             session.database.delete(arguments[1])

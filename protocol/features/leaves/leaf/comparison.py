@@ -229,7 +229,10 @@ class Comparison:
     def _supply(self, turn: Turn, entry: Entry) -> None:
         """Queue a live row for upload again, if the member once had it and this leaf may write it."""
         mirror, clock = self._mirror, self._root.clock
-        is_valid = entry.is_live_at(clock.time.time_ms(turn.now)) and not clock.is_ahead(entry.hlc, turn.now)
+        is_known = timestamp_ms(entry.hlc) <= mirror.member_highest_ms or not clock.is_ahead(
+            entry.hlc, turn.now
+        )
+        is_valid = is_known and entry.is_live_at(clock.time.time_ms(turn.now))
         owner = owner_of(entry)
         if is_valid and owner and mirror.outbox.is_seen(entry) and mirror.may_supply(owner, entry):
             mirror.outbox.requeue(turn, entry, is_unseen=True)

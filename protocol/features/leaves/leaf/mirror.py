@@ -116,6 +116,8 @@ class Mirror:
         """Set when the leaf's rows are known to differ from the member's, until a new comparison begins."""
         self.is_ahead = False
         """Set instead of `differs` if the leaf keeps a row of another member, which this one has yet to receive."""
+        self.member_highest_ms = 0
+        """The time of the member's highest timestamp, or else its cluster time, as of its last response."""
         self.changed: set[int] = set()
         """The keyspaces in which rows were replaced or dropped since `Uplink` last cleared this set."""
         self.erased_until: FullKey = (SYSTEM_KEYSPACE, b"")
@@ -170,7 +172,7 @@ class Mirror:
         if local is not None and entry is not None and content(entry) == content(local):
             return
         if local is not None and entry is not None and self._is_old_total(row.owner, entry, local):
-            self._restate_total(turn, entry, local)
+            replica.put(turn, row.full_key, local.value, 0, above=entry.hlc)
         elif local is not None and not self._yields(row.owner, local, entry):
             if local.value is not None or row.value is not None:
                 self._note_kept(local)
@@ -196,18 +198,12 @@ class Mirror:
     def _is_old_total(self, owner: FullKey, entry: Entry, local: Entry) -> bool:
         """Return whether `entry` would overwrite this leaf's running total for a counter with an earlier total.
 
-        A member that corrects its future timestamps gives the earlier total a new timestamp, which may be later than
-        that of the leaf's row.
+        A member of version 1.0 that retracts its entries gives the earlier total a new timestamp, which may be later
+        than that of the leaf's row.
         """
         is_own = local.key[COUNTER_PREFIX_BYTES:-SEQ_BYTES] == self._root.writer_id
         is_total = local.keyspace == COUNTERS_KEYSPACE and None not in (local.value, entry.value)
         return is_own and is_total and entry.value != local.value and self._yields(owner, local, entry)
-
-    def _restate_total(self, turn: Turn, old: Entry, local: Entry) -> None:
-        if self._root.clock.try_observe(old.hlc, turn.now):
-            self._replica.put(turn, (local.keyspace, local.key), local.value, 0)
-        else:
-            self.differs = True  # the member that wrote `old` has yet to repair it
 
     def _yields(self, owner: FullKey, local: Entry, entry: Entry | None) -> bool:
         return self._is_outdated(owner, local) or (entry is not None and is_later(entry, local))
@@ -251,8 +247,8 @@ class Mirror:
     def drop_uploaded_after(self, turn: Turn, timestamp: int) -> list[FullKey]:
         """Drop the uploaded rows that are later than `timestamp`, and return their user keys.
 
-        The timestamps of those rows are in the future, so the members give them new ones. If this leaf did so too,
-        the rows would replace what others have written since. The rows of a key that has unsent rows are kept,
+        The member lacks such rows, or has given them new timestamps in version 1.0. If this leaf restamped them,
+        they would replace what others have written since. The rows of a key that has unsent rows are kept,
         because the unsent rows may refer to them.
         """
         by_owner = defaultdict[FullKey | None, list[Entry]](list)

@@ -13,9 +13,10 @@ from typing import TYPE_CHECKING
 
 from msgspec.structs import replace
 
-from ....clock import HybridClock, timestamp_ms
+from ....clock import timestamp_ms
 from ....core.rows import Entry
 from ....core.turn import Turn
+from ....hybrid_clock import HybridClock
 from ....keyspaces.definitions import COUNTERS_KEYSPACE, MEMBERS_KEYSPACE, SIBLINGS_KEYSPACE
 from ....kv.counters.layout import increment_key
 from ....kv.counters.sums import SEQ_BYTES
@@ -152,7 +153,7 @@ class Outbox:
         source = self.with_source(entry).source
         if source and is_unseen:
             source = pack_source(replica.origin, replica.versions.next_seq)
-        self._clock.observe(latest_timestamp(entry))  # so that a future one gets repaired
+        self._clock.try_observe(latest_timestamp(entry), turn.now)  # so that a future one gets repaired
         lifetime = entry.expires_ms, entry.refreshes, source
         replica.put_at(turn, full_key, replica.newest(full_key), entry.value, entry.hlc, *lifetime)
 
@@ -232,6 +233,11 @@ class Outbox:
         # A staged refresh may have replaced a write that is therefore never sent.
         is_last = not (has_more or self._replica.has_staged or self._store.seqs(self.parking_origin, 0, 1))
         return Push(uploads, *last, is_last), {}, has_more
+
+    def has_unsent_after(self, timestamp: int) -> bool:
+        """Return whether one of the next rows to upload is later than `timestamp`, and not retracted."""
+        rows = filter(self._needs_upload, islice(self._unsent(), SCANNED_ROWS_MAX))
+        return any(row.hlc > timestamp and not self._replica.retractions.is_retracted(row) for row in rows)
 
     def uploaded_after(self, timestamp: int) -> list[Entry]:
         """Return this leaf's stored rows that the member has received, and that are later than `timestamp`."""

@@ -100,7 +100,10 @@ class Resupply:
         doubtful, of_bridges = defaultdict[FullKey, list[Entry]](list), set[FullKey]()
         for row in rows:
             is_old = row.value is not None and row.hlc <= self._horizons.get(row.keyspace, 0)
-            if not is_old and row.hlc <= time_ms + AHEAD_MAX_MS << COUNTER_BITS:
+            if (
+                not is_old
+                and row.hlc <= max(time_ms, self._mirror.member_highest_ms) + AHEAD_MAX_MS << COUNTER_BITS
+            ):
                 self._outbox.requeue(turn, row, is_unseen=True)
             elif (owner := owner_of(row)) is not None:
                 doubtful[owner].append(row)

@@ -248,6 +248,7 @@ class Uplink(Component):
     def _on_down(self, turn: Turn, down: links.LeafLinkDown) -> None:
         if self._connection is not None and self._connection.link == down.link:
             self._connection = None
+            self.time.on_link_down()
 
     def _on_payload(self, turn: Turn, received: links.LeafPayloadReceived) -> None:
         if (connection := self._connection) is not None and connection.link == received.link:

@@ -237,10 +237,13 @@ class Gateway(Component):
             self._to_update[session] = None
 
     def _is_time_stale(self, now: Instant) -> bool:
-        return self._root.time.is_resumed or self._root.clock.is_ahead(self._root.clock.last, now)
+        return self._root.time.is_resumed or self._root.clock.is_ahead(self._root.clock.reached, now)
 
     def _clock_state(self, time_ms: int, now: Instant) -> ClockState:
-        last_ms, confirmed_ms = timestamp_ms(self._root.clock.last), self._root.value_purger.confirmed_ms(now)
+        last_ms, confirmed_ms = (
+            timestamp_ms(self._root.clock.highest),
+            self._root.value_purger.confirmed_ms(now),
+        )
         is_confirmed = confirmed_ms >= time_ms - AHEAD_MAX_MS
         if self._root.time.is_resumed:  # a leaf then keeps its own time if that is later
             last_ms = max(last_ms, time_ms + 1)

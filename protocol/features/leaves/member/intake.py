@@ -66,28 +66,25 @@ class Intake:
         self.read_cost = 0
         """The work of reading stored rows for the current batch of uploads, counted in rows for the rate limit."""
         self._stale_lead_ms: int | None = None
-        """How far this member's hybrid logical clock (HLC) was ahead of the monotonic clock, in milliseconds.
-
-        It is measured at the first upload that finds the HLC ahead of cluster time, and reset to None by an upload
-        that does not.
-        """
+        """How far this member's highest timestamp has been ahead of the monotonic clock, while in the future."""
 
     def timestamp_limit(self, turn: Turn) -> int:
         """Return the latest timestamp that this member accepts in a leaf's batch of uploads (a push).
 
-        With this limit, a push advances this member's hybrid logical clock no further than as many local writes
-        would. If that clock is ahead of cluster time, a leaf's may be a little further ahead still. The limit then
+        With this limit, a push raises this member's highest timestamp no further than as many local writes
+        would. If that timestamp is in the future, a leaf's may be a little further ahead still. The limit then
         rises with the monotonic clock, so that the leaf's uploads need not wait until cluster time has caught up.
         """
         clock, mono_ms = self._root.clock, int(1000 * turn.now.mono_s)
-        if not clock.is_ahead(clock.last, turn.now):
+        if clock.is_ahead(clock.highest, turn.now):
+            lead_ms = timestamp_ms(clock.highest) - mono_ms
+            self._stale_lead_ms = max(lead_ms, self._stale_lead_ms or lead_ms)
+        else:
             self._stale_lead_ms = None
-        elif self._stale_lead_ms is None:
-            self._stale_lead_ms = timestamp_ms(clock.last) - mono_ms
         time_ms = (
             clock.time.time_ms(turn.now) if self._stale_lead_ms is None else self._stale_lead_ms + mono_ms
         )
-        return max(clock.last, time_ms << COUNTER_BITS) + PUSH_ROWS
+        return max(clock.highest, time_ms << COUNTER_BITS) + PUSH_ROWS
 
     def objection(self, rows: list[Row], ranges: Ranges, limit: int) -> Objection | None:
         """Return why the uploaded rows of one key cannot be stored now, or None if they can."""
@@ -246,7 +243,7 @@ class Intake:
             for observer in replica.observers.outranked:
                 observer.on_outranked(entry, current)
             return
-        self._root.clock.observe(latest_timestamp(entry))
+        self._root.clock.try_observe(latest_timestamp(entry), turn.now)
         if not entry.is_live_at(replica.digests.swept_ms) and self._is_purged(entry):
             return
         pre_horizon = self._root.sync_receiver.pre_horizon
@@ -268,8 +265,6 @@ class Intake:
             return False
         source = entry.source and pack_source((node, lineage), seq)
         original = replace(entry, node=node, lineage=lineage, seq=seq, source=source)
-        if not replica.future.is_mergeable(original, turn.now):
-            return False
         return replica.merge(turn, original.origin, [original], include_covered=True) > 0
 
     def _as_own(self, row: Row, current: Entry | None) -> Entry:

@@ -10,7 +10,6 @@ from ....core.turn import Turn
 from ....keyspaces.definitions import KeyspaceDefinition
 from ....kv.write_validation import Write
 from ....limits import SHARD_RETRACTIONS_MAX
-from ....recovery.future_rewrite import RetractionCutoffs
 from ....store_wiring import StoreComponents
 from ....types import NodeId
 
@@ -21,7 +20,7 @@ Retraction = tuple[bytes, int, int]
 
 
 class ShardComponents(StoreComponents):
-    """The store of one shard replica. It has its own hybrid clock, so it repairs future timestamps by itself."""
+    """The store of one shard replica. It has its own hybrid clock."""
 
     def in_order(self) -> tuple[Component, ...]:
         """Return the components in the order in which their hooks are called, as in the root store."""
@@ -63,9 +62,6 @@ class ShardComponents(StoreComponents):
 
     def _coordinate(self, turn: Turn, write: Write, keyspace: KeyspaceDefinition) -> None:
         raise AssertionError("a sharded keyspace has no voters")
-
-    def _publish_retractions(self, turn: Turn, retractions: RetractionCutoffs) -> None:
-        self.on_new_retractions(turn)
 
     def _publish_store_id(self, turn: Turn, store_id: bytes) -> None:
         self.sync_receiver.refetch(turn)  # only voters need the id; the next status carries the new lineage

@@ -255,6 +255,7 @@ class ShardReplica:
         self._pulls.release()
         replica = self.components.replica
         replica.memory.close()
+        self.components.ttl_mover.close()
         replica.backlog.staged_bytes -= sum(commit.size for commit in replica.in_flight)
         turn.send(self.peers.links(), ShardStatus(ReplicaState.NONE))
 
