@@ -17,8 +17,9 @@ from typing import NamedTuple
 
 from msgspec.structs import replace
 
-from ...clock import COUNTER_BITS, HybridClock
+from ...clock import COUNTER_BITS
 from ...core.turn import Turn
+from ...hybrid_clock import HybridClock
 from ...limits import DECIDER_WAIT_S
 from ...links.peer import PeerLink
 from ...types import Instant, LinkId, NodeId

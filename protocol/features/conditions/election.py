@@ -9,8 +9,9 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
-from ...clock import COUNTER_BITS, HybridClock
+from ...clock import COUNTER_BITS
 from ...core.turn import Turn
+from ...hybrid_clock import HybridClock
 from ...membership.table import MemberState
 from ...types import LinkId, NodeId
 from ...wire.fields import Head
