@@ -23,7 +23,7 @@ from ..cluster.hosts import Host
 from . import hub_faults
 from .fleet import GC_AGE_S, usual_grants
 from .history import Key, Values, is_plain
-from .world import FAR_AHEAD_MS, FORBIDDEN, NAMES, World
+from .world import FORBIDDEN, NAMES, World
 
 PREFIXES = (b"prices/", b"shared/", b"shared/", b"a/", b"b/")
 KINDS = (
@@ -68,10 +68,8 @@ class RandomRun(World):
             self.advance(self.rng.choice((0.001, 0.02, 0.12)))
             self.is_calm()
         self.do_correct_members()
-        own_ms = max(leaf.node.components.time.own_ms(self.instant(leaf)) for leaf in self.leaves)
-        if own_ms > self._true_ms + MEMBER_LEAD_MS + FAR_AHEAD_MS and self.lead_ms:
+        if any(leaf.skew_ms > MEMBER_LEAD_MS for leaf in self.leaves) and self.lead_ms:
             # Only a time service can convince a leaf whose own clock agrees with the members' wrong timestamps.
-            # If that clock was set back across a restart, it continues from the time that it had reached.
             hub_faults.run_ahead(self, self.members, 0, is_synchronized=True)
         self.finish()
 
