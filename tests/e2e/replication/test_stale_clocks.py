@@ -5,19 +5,16 @@ from __future__ import annotations
 import os
 import re
 import signal
-import time
 from pathlib import Path
 
 import pytest
 
-from peernode.client import PeernodeError
-
 from ...waiting import wait_until
+from ..harness.clock_checks import DAY_S, HOUR_S, await_clocks, await_right_time, clock_of, contents
 from ..harness.daemons import Daemon, Daemons
 from ..harness.leaves import add_leaf, await_uplink
 from ..harness.wrong_clock import Clock
 
-HOUR_S, DAY_S = 3600, 86_400
 NO_GRACE = "from peernode.protocol import majority_time\nmajority_time.RESUME_S = 0"
 """Code that lets paused clocks vote at once, so that a test need not wait for their effect."""
 
@@ -32,28 +29,6 @@ def start(daemons: Daemons, tmp_path: Path, names: str, *, is_synchronized: bool
         node.start(*(() if node is first else ("--seed", first.address)), prefix=clock.prefix_with(NO_GRACE))
     await_clocks(*clocks)
     return clocks
-
-
-def clock_of(node: Daemon) -> dict:
-    with node.connect() as client:
-        return client.status()["clock"]
-
-
-def await_clocks(*nodes: Daemon) -> None:
-    wait_until(lambda: all(len(clock_of(node)["offsets_ms"]) >= len(nodes) - 1 for node in nodes))
-
-
-def await_right_time(*nodes: Daemon) -> None:
-    wait_until(lambda: not any(clock_of(node)["suspect"] for node in nodes))
-
-
-def contents(node: Daemon) -> dict | None:
-    """Return the value and the timestamp of each key, or None while the node cannot list them."""
-    with node.connect() as client:
-        try:
-            return {item.key: (item.value, item.modified_ms) for item in client.scan("")}
-        except PeernodeError:
-            return None
 
 
 def write_on_each(nodes, name: str, *, acks: int) -> None:
@@ -174,9 +149,11 @@ def test_hub_that_boots_behind_changes_no_sale(daemons: Daemons, tmp_path: Path,
     hub_clock.set(DAY_S - behind_s)
     hub.start(listen=address, prefix=hub_clock.prefix)
     await_uplink(leaf, 2)
+    wait_until(lambda: b"during/shop" in (contents(hub) or {}))  # the upload waits for no time service
     hub_clock.synchronize(DAY_S)
     assert list(expected) == [b"during/shop"]
-    assert_unchanged([hub, leaf], expected)
+    assert_unchanged([hub], expected)
+    assert contents(leaf) == expected
 
 
 @pytest.mark.parametrize("is_noticed", [True, False])
@@ -205,7 +182,7 @@ def peak_mib(node: Daemon) -> int:
 
 
 def test_repair_of_a_large_store_takes_little_memory(daemons: Daemons, tmp_path: Path) -> None:
-    """A node rewrites 60 MB from a fast clock without holding them, and a write waits for it."""
+    """A node shortens the TTLs of 60 MB from a fast clock without holding them, and accepts writes meanwhile."""
     node, clock = daemons("a"), Clock(tmp_path, "a", HOUR_S)
     node.start(prefix=clock.prefix)
     with node.connect() as client:
@@ -223,4 +200,4 @@ def test_repair_of_a_large_store_takes_little_memory(daemons: Daemons, tmp_path:
         assert client.get("0/0").value == b"new"
         assert sum(len(item.value) == 20_000 for item in client.scan("")) == 2999
         item = client.get("59/49")
-        assert item.expires_in_ms <= 600_000 and item.modified_ms <= 1000 * time.time()
+        assert item.expires_in_ms <= 600_000

@@ -12,7 +12,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from peernode.api.data.kv import KvMput
-from peernode.cli.commands.status import clock_text, deferred_text
+from peernode.cli.commands.status import clock_text
 from peernode.cli.formats.directory import DirectoryWriter, Skipped, read_directory
 from peernode.cli.formats.jsonl import LINE_BYTES_MAX, ParsedLine, encode_item, read_lines
 from peernode.client import Item, NewItem, NoDaemon, PeernodeError, bulk
@@ -308,10 +308,3 @@ def test_status_describes_a_suspect_clock() -> None:
         == "suspect: cluster time differs from this clock by -6.0 s (others: b -0.0 s, c -6.0 s)"
     )
     assert clock_text(jumped) == "suspect: this clock jumped by +3600.0 s while the node was running"
-
-
-def test_status_names_members_with_deferred_writes() -> None:
-    """`status` names the members whose writes are deferred because their timestamps are in the future."""
-    assert deferred_text({"held_back": []}) == ""
-    expected = "writes from b, c are deferred while their timestamps are in the future"
-    assert deferred_text({"held_back": ["b", "c"]}) == expected

@@ -41,7 +41,10 @@ class InvariantChecker:
         self._dots: dict[Dot, Entry] = {}
         self._acked_in_memory: dict[Dot, Entry] = {}
         self._acked: dict[Dot, Entry] = {}
-        self._last_hlc: dict[tuple[bytes, int], tuple[int, int]] = {}
+        self._last_hlc: dict[tuple, tuple[int, int]] = {}
+        """The last sequence number and timestamp of each origin, and of each origin and key."""
+        self._had_wrong_clock: set[Origin] = set()
+        """The origins whose node has held a timestamp from the future, or has seen its time step."""
         self._vectors: dict[tuple[str, int], dict[Origin, int]] = {}
         """The version vector of each process at its last check, by host name and boot count."""
         self._changed_disks: set[str] = set()
@@ -55,9 +58,9 @@ class InvariantChecker:
     def stored(self, host: Host, entries: list[Entry], latest_ms: int) -> None:
         """Check entries that have just been written to a host's disk.
 
-        A dot (origin and sequence number) always identifies the same entry (S1), a node's timestamps increase (H1),
-        and no value is purged before it expires (V1). `latest_ms` is the latest time that a correct clock may show
-        now.
+        A dot (origin and sequence number) always identifies the same entry (S1), and no value is purged before it
+        expires (V1). A node's timestamps increase for each key, and across keys unless a clock has been wrong (H1).
+        `latest_ms` is the latest time that a correct clock may show now.
         """
         self._changed_disks.add(host.name)
         for entry in entries:
@@ -85,14 +88,18 @@ class InvariantChecker:
             if entry.node == host.keys.node_id and not (
                 writes_again or drops_old or is_voted or self._keeps_timestamp(entry)
             ):
-                origin = entry.origin
-                seq, hlc = self._last_hlc.get(origin, (0, 0))
-                require(
-                    (entry.seq > seq and entry.hlc > hlc) or entry.seq <= seq,
-                    f"H1: {host.name} stamped {entry.hlc} after {hlc}",
-                )
-                if entry.seq > seq:
-                    self._last_hlc[origin] = (entry.seq, entry.hlc)
+                self._check_timestamp(host, entry)
+
+    def _check_timestamp(self, host: Host, entry: Entry) -> None:
+        clock = host.node and host.node.components.clock
+        if clock and (clock.ahead or clock.time.steps.target_ms or clock.time.steps.frame_ms):
+            self._had_wrong_clock.add(entry.origin)
+        scopes = [(entry.origin, entry.keyspace, entry.key), entry.origin]
+        for scope in scopes[: 1 if entry.origin in self._had_wrong_clock else 2]:
+            seq, hlc = self._last_hlc.get(scope, (0, 0))
+            if entry.seq > seq:
+                require(entry.hlc > hlc, f"H1: {host.name} stamped {entry.hlc} after {hlc}")
+                self._last_hlc[scope] = (entry.seq, entry.hlc)
 
     def acknowledged_in_memory(self, entry: Entry) -> None:
         """Record a write that was acknowledged without waiting for the disk.

@@ -18,7 +18,6 @@ from peernode.protocol.majority_time import MajorityTime
 from peernode.protocol.membership.table import MemberState
 from peernode.protocol.membership.topology.dialer import Dialer
 from peernode.protocol.node import Node
-from peernode.protocol.recovery.clock_repair import ClockRepair
 from peernode.protocol.replica.replica import Replica
 from peernode.protocol.replica.seq_ranges import Coverage
 from peernode.protocol.replica.version_vector import VersionVector
@@ -224,12 +223,6 @@ def stores_stale_group_hashes(patch):
         subtotals.group_hashes = lambda: hashes
 
     after_init(patch, Node, freeze_hashes)
-
-
-@caught_by(random_faults(wrong_clock_plan), "S5")
-def never_retracts_timestamps(patch):
-    """A node never retracts the entries that it wrote with a wrong clock."""
-    patch.setattr(ClockRepair, "tick", noop)
 
 
 @caught_by(random_faults(wrong_clock_plan), "H2")

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from peernode.protocol.recovery import future_rewrite
+from peernode.protocol import ttl_mover
 
 from .fast_clocks import FastClocks
 from .hosts import checkpoint_plan, wrong_clock_plan
@@ -43,9 +43,9 @@ def test_cluster_converges_with_one_wrong_clock(seed: int) -> None:
 
 
 @pytest.mark.seeds(40, sample=2)
-def test_clock_repairs_take_many_steps(seed: int, monkeypatch) -> None:
-    """The invariants hold if each step of a repair handles one entry, so that faults fall between the steps."""
-    monkeypatch.setattr(future_rewrite, "REPAIR_STEP_BYTES_MAX", future_rewrite.WRITE_COST_BYTES)
+def test_ttls_move_in_many_steps(seed: int, monkeypatch) -> None:
+    """The invariants hold if each batch of moved TTLs has few entries, so that faults fall between the batches."""
+    monkeypatch.setattr(ttl_mover, "TTL_MOVE_ROWS_MAX", 3)
     Swarm(seed, wrong_clock_plan(seed)).run()
 
 

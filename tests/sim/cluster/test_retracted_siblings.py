@@ -1,31 +1,27 @@
-"""Clock repair neither loses nor revives a version of a key with siblings."""
+"""The clock repair of a leaf, or of a member of 1.0, neither loses nor revives a version of a key with siblings."""
 
 from __future__ import annotations
 
 import pytest
 from msgspec.structs import replace
 
-from peernode.protocol.clock import timestamp_ms
+from peernode.protocol.clock import ClusterTime, timestamp_ms
 from peernode.protocol.kv.conflicts import siblings
 from peernode.protocol.kv.conflicts.resolution import SiblingWrites
 
 from ..mutation import caught_by, mutants_of, noop, scripts_of
 from .checks import require
 from .hosts import Host
+from .old_retractions import retract
 from .sibling_purge_runs import values_of
 from .sibling_scripts import KEY, Script
 
 
 def repair_clock(cluster: Script, host: Host, cutoff: int) -> None:
     """Let a node find that its timestamps above `cutoff` are in the future."""
-    components = host.node.components
-    repair = components.clock_repair
     with cluster.turn(host) as turn, pytest.MonkeyPatch.context() as patch:
-        patch.setattr(type(components.time), "time_ms", lambda self, now: timestamp_ms(cutoff))
-        patch.setattr(type(components.clock), "is_ahead", lambda *_: True)
-        patch.setattr(type(components.time), "measured_peers", len(cluster.nodes), raising=False)
-        repair.tick(turn)
-    assert repair.cutoffs
+        patch.setattr(ClusterTime, "time_ms", lambda self, now: timestamp_ms(cutoff))
+        retract(host.node.components, turn, cutoff)
 
 
 def shown_by_all(cluster: Script) -> set[frozenset[bytes]]:

@@ -1,4 +1,4 @@
-"""Retractions hold for any number of lineages and repairs, and each costs one re-fetch from each peer."""
+"""The retractions of version 1.0 hold for any number of lineages and repairs, and each costs one re-fetch."""
 
 from __future__ import annotations
 
@@ -13,17 +13,23 @@ from peernode.protocol.antientropy.refetches import CompletedRefetches, Refetche
 from peernode.protocol.antientropy.sender import SyncSender
 from peernode.protocol.core.rows import Entry
 from peernode.protocol.limits import RETRACTIONS_MAX, TOMBSTONE_AGE_S
-from peernode.protocol.recovery.future_rewrite import FutureRewrite
 from peernode.protocol.replica import held_seqs
 from peernode.protocol.replica.retractions import Retractions
 
 from ..mutation import caught_by, mutants_of, noop, scripts_of, wrap
 from .checks import require
 from .hosts import Host
+from .old_retractions import old_members
 from .scripted import KEY, KEYSPACE, ScriptedCluster
 
 HOUR_MS = 3_600_000
 RESTARTS = RETRACTIONS_MAX + 2
+
+
+@pytest.fixture(autouse=True)
+def members_of_1_0() -> Iterator[None]:
+    with old_members():
+        yield
 
 
 class Script(ScriptedCluster):
@@ -275,43 +281,6 @@ def test_a_watcher_that_has_seen_the_loser_last_starts_over(arrives_last):
     cluster.advance(0.5)
     assert (cluster.value(uninformed), cluster.value(informed)) == (b"retracted", b"valid")
     assert informed.node.queries.root_store.watcher(KEYSPACE, b"", cursor, list_existing=False).has_gap
-
-
-def test_a_watcher_that_leaves_a_rewriting_node_starts_over(monkeypatch):
-    """It has seen a retracted value, which the other node has discarded before the watcher's last read."""
-    monkeypatch.setattr(FutureRewrite, "step", lambda *_: [])
-    cluster = Script()
-    author, other, _ = cluster.nodes
-    cluster.write(other, KEY, b"valid")
-    cluster.isolate(author)
-    cluster.restart(author, skew_ms=HOUR_MS)
-    cluster.write(author, KEY, b"retracted")
-    cluster.restart(author)
-    cluster.heal()
-    assert (cluster.value(author), cluster.value(other)) == (b"retracted", b"valid")
-    queries = author.node.queries.root_store
-    cursor = queries.resume_point(queries.watcher(KEYSPACE, b"", None, list_existing=False).cursor)
-    assert other.node.queries.root_store.watcher(KEYSPACE, b"", cursor, list_existing=False).has_gap
-
-
-def test_members_agree_after_an_author_has_retracted_a_write_that_it_lacks():
-    """It was restored from a backup, so it cannot rewrite that write. The members notice that, and repair it."""
-    cluster = Script()
-    cluster.checks.may_differ = True
-    author, *others = cluster.nodes
-    cluster.write(author, KEY, b"old")
-    cluster.restart(*cluster.nodes, skew_ms=HOUR_MS)
-    cluster.write(author, b"early", b"v")
-    backup = author.disk.copy()
-    cluster.write(author, KEY, b"new")
-    cluster.crash(author)
-    cluster.restart(*others)
-    author.skew_ms = 0
-    cluster.restore(author, backup)
-    cluster.hold_pulls(author, 1)  # or it could fetch the write before it retracts
-    detectors = [host.node.components.divergence for host in cluster.nodes]
-    cluster.until(lambda: any(it.divergent_peers for it in detectors), 60, "no difference is reported")
-    cluster.until(lambda: cluster.visible_values() in ({b"old"}, {b"new"}), 60, "the members differ")
 
 
 def test_reuse_found_during_refetch_gets_its_own_refetch():

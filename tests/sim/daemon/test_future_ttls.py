@@ -43,11 +43,26 @@ def test_lone_node_resumes_after_its_clock_has_gone_back(tmp_path):
     simulate(0, tmp_path, scenario)
 
 
+def test_lone_node_moves_the_ttls_of_its_run(tmp_path):
+    """It needs no other clock, because it has measured how much of each TTL has passed."""
+
+    async def scenario(simulation):
+        (host,) = await write_under_fast_clock(simulation, 1, TTL_MS)
+        host.environment.skew_ms = 0
+        await trio.sleep(JUMP_HOLD_S + 4)
+        entry = host.runtime.node.root_store.get("default", b"session", now := host.environment.now())
+        assert 0.85 * TTL_MS < entry.expires_ms - host.runtime.node.time_ms(now) <= TTL_MS
+        assert not ttl_findings(host)
+
+    simulate(0, tmp_path, scenario)
+
+
 def test_lone_node_names_its_long_ttls(tmp_path):
     """No other clock confirms one that is set back by hand. The finding ends when the TTL is set again."""
 
     async def scenario(simulation):
         (host,) = await write_under_fast_clock(simulation, 1, TTL_MS)
+        await restart([host], DAY_MS)
         host.environment.skew_ms = 0
         await trio.sleep(JUMP_HOLD_S + 2)
         (text,) = ttl_findings(host)
@@ -72,7 +87,7 @@ def test_no_finding_without_a_long_ttl(tmp_path, size, ttl_ms):
 
 @pytest.mark.parametrize("policy", ["coordinated", "primary"])
 def test_keyspaces_with_voters_have_no_ttls(tmp_path, policy):
-    """Their entries cannot be retracted, so a TTL there could not be corrected."""
+    """Their entries cannot be refreshed by one node, so a TTL there could not be corrected."""
 
     async def scenario(simulation):
         (host,) = await start(simulation, 1)

@@ -26,7 +26,7 @@ from . import clock_scripts, hub_scripts, scripts
 from .runs import play
 
 
-@pytest.mark.seeds(200, sample=4, pinned=(3, 284, 295, 300, 435, 436, 569, 634, 811))
+@pytest.mark.seeds(200, sample=4, pinned=(3, 284, 295, 300, 435, 436, 459, 569, 634, 811))
 def test_random_schedule(seed):
     """All invariants hold under random clients and faults."""
     play(seed)
@@ -239,7 +239,7 @@ def silent_refusal(patch):
 @caught_by(scripts.clock_far_ahead, "converges")
 def no_clock_repair(patch):
     "A leaf does not rewrite its future timestamps."
-    patch.setattr(ClockRepair, "tick", noop)
+    patch.setattr(ClockRepair, "begin", noop)
 
 
 @caught_by(clock_scripts.hub_was_ahead_and_long_away, "one time|last write")
@@ -248,19 +248,13 @@ def stale_time_ignored(patch):
     patch.setattr(leaf_time, "_is_clock_behind", lambda *_: True)
 
 
-@caught_by(clock_scripts.hub_resumes_after_a_power_cut, "last write|no rollback")
+@caught_by(clock_scripts.hub_resumes_after_a_power_cut, "own time")
 def stale_time_followed(patch):
     "A leaf follows a member that its own clock shows to be behind."
     patch.setattr(leaf_time, "_is_clock_behind", lambda *_: False)
 
 
-@caught_by(clock_scripts.leaf_resumes_later_than_its_hub, "last write|no rollback")
-def own_resumed_time_ignored(patch):
-    "A leaf whose clock has gone back follows a member that has resumed at an earlier time."
-    during(patch, leaf_time.LeafTime, "follow", ClusterTime, "own_ms", ClusterTime.steady_ms)
-
-
-@caught_by(clock_scripts.hub_boots_at_its_shutdown_time, "last write|no rollback")
+@caught_by(clock_scripts.hub_boots_at_its_shutdown_time, "own time")
 def unknowingly_stale_time_followed(patch):
     "A leaf goes back behind a time on which its clock and its member's have agreed."
     patch.setattr(ClusterTime, "confirm", noop)
@@ -282,7 +276,7 @@ def jump_not_announced(patch):
     patch.setattr(Gateway, "_announce_time", noop)
 
 
-@caught_by(clock_scripts.member_cannot_retract_alone, "last write|no rollback")
+@caught_by(clock_scripts.leaf_replaces_a_future_value, "last write|no rollback")
 def repaired_below_the_member(patch):
     "A leaf rewrites its timestamps to the time, although the member's are later."
     wrap(patch, Gateway, "_clock_state", lambda state, *arguments: replace(state(*arguments), last_ms=0))

@@ -16,6 +16,7 @@ from peernode.protocol.limits import RETRACTIONS_MAX
 from peernode.protocol.replica.messages import Batch, Chunk, Pull
 
 from ..cluster.checks import require
+from ..cluster.old_retractions import old_members
 from .checks import Fact
 from .clients import RoutedClients
 from .network import Machine
@@ -355,8 +356,9 @@ def restored_backup() -> None:
     cluster.settle([a, b])
 
 
+@old_members()
 def wrong_clocks() -> None:
-    """Two replicas store a write from the future. Its author repairs it, but fails to store the retraction."""
+    """Two replicas store a write from the future. Its author, of 1.0, fails to store its retraction."""
 
     def stores_retractions(stage: Stage) -> bool:
         rows = [row for it in stage.rows if isinstance(it, ShardRows) for row in it.rows]
@@ -375,8 +377,9 @@ def wrong_clocks() -> None:
     cluster.settle([a, b])
 
 
+@old_members()
 def wrong_clocks_with_restarts() -> None:
-    """A replica writes from the future under more lineages than a status can announce for one node."""
+    """A replica of 1.0 writes from the future under more lineages than a status can announce for one node."""
     cluster, a, b = founded("ab", 2)
     rounds = [(600_000, (a, b)), *RETRACTIONS_MAX * [(600_000, (a,))], (0, (a, b))]
     for number, (skew_ms, machines) in enumerate(rounds):

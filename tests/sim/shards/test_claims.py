@@ -2,12 +2,10 @@
 
 import pytest
 
-from peernode.protocol.core.rows import MetaRow
 from peernode.protocol.features.sharding.placement.planner import Rebalance
 from peernode.protocol.features.sharding.replicas.messages import ShardStatus
 from peernode.protocol.inputs import Put
 from peernode.protocol.keyspaces.definitions import DEFAULT_KEYSPACE
-from peernode.protocol.replica.replica import HLC_META_KEY
 
 from .claim_runs import ClaimRun
 from .claim_scenarios import (
@@ -271,19 +269,3 @@ def test_leave_does_not_count_on_a_member_that_has_fallen_silent():
     question = cluster.ask(a)
     cluster.advance(3)
     assert "cannot leave yet" in question.refusals["leave"].message
-
-
-def test_a_copy_is_not_completed_at_once_by_a_session_that_deferred_entries():
-    """Its clock is late and has not been corrected yet, so the writes that it missed seem to be in the future."""
-    cluster, a, b = started("ab", 2)
-    backup = b.disk.copy()
-    cluster.advance(30)
-    (key,) = write(cluster, a, ROOT)
-    cluster.restore(b, backup)
-    b.skew_ms = -600_000
-    b.disk.apply((MetaRow(HLC_META_KEY, b""),))
-    cluster.boot(b)
-    b.node.components.time.add_sample = lambda *_: None
-    cluster.advance(1.5)
-    assert key not in b.disk.entries
-    assert b.node.components.claims.unready_reasons()

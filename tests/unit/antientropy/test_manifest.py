@@ -18,6 +18,7 @@ from peernode.protocol.core.rows import Entry, HeadRow, RecordRow
 from peernode.protocol.errors import ProtocolViolation
 from peernode.protocol.expiry_encoding import EARLIEST_HLC, counter_expiry, with_counter_flag
 from peernode.protocol.gc import collector
+from peernode.protocol.hybrid_clock import CLOCK_RANGE_MS
 from peernode.protocol.inputs import Delete, Put
 from peernode.protocol.keyspaces.definitions import CONFLICT_LOG_KEYSPACE, define
 from peernode.protocol.kv.conflicts import lww_log
@@ -167,8 +168,10 @@ def test_chunk_delayed_by_tombstone_age_is_discarded() -> None:
     assert rig.node.queries.root_store.newest(KEYSPACE, PRE_HORIZON_ENTRY.key) is None
 
 
-@pytest.mark.parametrize(("ahead_ms", "counts"), [(5000, True), (3_600_000, False)])
-def test_peer_gc_horizon_is_adopted_unless_far_in_the_future(ahead_ms: int, counts: bool) -> None:
+@pytest.mark.parametrize(
+    ("ahead_ms", "counts"), [(5000, True), (3_600_000, True), (CLOCK_RANGE_MS + 3_600_000, False)]
+)
+def test_peer_gc_horizon_is_adopted_unless_impossible(ahead_ms: int, counts: bool) -> None:
     """After adopting a peer's GC horizon, a node orders its writes after it, even with a slow clock."""
     rig, peer = Rig().start(), Peer("b")
     rig.join(peer)

@@ -5,8 +5,8 @@ from __future__ import annotations
 import pytest
 
 from peernode.protocol.antientropy.pull_session import ReplicationLag
-from peernode.protocol.clock import AHEAD_MAX_MS, COUNTER_BITS
-from peernode.protocol.core.effects import Disconnect, Effect, EmitLog, Stage, Synced
+from peernode.protocol.clock import COUNTER_BITS
+from peernode.protocol.core.effects import Disconnect, Effect, Stage, Synced
 from peernode.protocol.core.rows import Entry
 from peernode.protocol.errors import CloseReason
 from peernode.protocol.inputs import Put, Tick
@@ -371,64 +371,17 @@ def test_idle_session_times_out() -> None:
     assert pulls(rig.wait(1.5)) == [pull(2)]
 
 
-def test_session_with_deferred_entry_does_not_advance_version_vector() -> None:
-    """A session that contains an entry with a future timestamp is repeated once that entry can be merged.
-
-    The version vector must not advance before then, because the entries that the deferred one superseded were not
-    sent.
-    """
+def test_session_with_a_future_entry_advances_the_version_vector() -> None:
+    """No entry waits for its time."""
     rig = linked(B)
-    hlc = (EPOCH_MS + int(rig.now_s * 1000) + AHEAD_MAX_MS + 1500) << COUNTER_BITS
+    hlc = (EPOCH_MS + int(rig.now_s * 1000) + 3_600_000) << COUNTER_BITS
     group = OriginRows(B.node_id, LINEAGE, [WireEntry(1, 1, b"k", hlc, b"future")])
     cut = [(B.node_id, LINEAGE, 2), (C.node_id, 1, 9)]
     rig.receive(B, heartbeat_from(B, cut[1]))
     assert pulls(rig.wait(0.6)) == [pull(2)]
-    effects = rig.receive(B, only_chunk(B, 2, group, cut=cut))
-    assert [line.event for line in effects_of(effects, EmitLog)] == ["entry.held_back", "sync.held_back"]
-    rig.commit()
-    assert rig.node.components.replica.versions.vector == {(B.node_id, LINEAGE): 0}
-
-    assert pulls(rig.wait(0.8)) == []
-    assert pulls(rig.wait(0.4)) == [pull(3, known=[(LINEAGE, 0)])]
-    rig.receive(B, only_chunk(B, 3, group, cut=cut))
+    rig.receive(B, only_chunk(B, 2, group, cut=cut))
     rig.commit()
     assert rig.node.components.replica.versions.vector == {(B.node_id, LINEAGE): 2, (C.node_id, 1): 9}
-
-
-def test_pulls_back_off_while_an_entry_stays_deferred() -> None:
-    """While an entry is an hour in the future, each session resends the whole store, so pulls must be rare."""
-    rig, asked = linked(B), 0
-    hlc = (EPOCH_MS + int(rig.now_s * 1000) + 3_600_000) << COUNTER_BITS
-    group = OriginRows(B.node_id, LINEAGE, [WireEntry(1, 1, b"k", hlc, b"future")])
-    for second in range(100):
-        rig.receive(B, heartbeat_from(B, (C.node_id, 1, second + 1)))
-        for again in pulls(rig.wait(1.0)):
-            assert isinstance(again, Pull)
-            rig.receive(B, only_chunk(B, again.session, group, cut=[HEAD, (C.node_id, 1, second + 1)]))
-            rig.commit()
-            asked += 1
-    assert asked == 2
-
-
-def test_interrupted_session_does_not_resume_past_deferred_entry() -> None:
-    """A session resumes from before an entry that was deferred for its future timestamp.
-
-    Otherwise the end of the session would mark the entry as covered without ever merging it.
-    """
-    rig = linked(B)
-    hlc = (EPOCH_MS + int(rig.now_s * 1000) + AHEAD_MAX_MS + 1500) << COUNTER_BITS
-    future = OriginRows(B.node_id, LINEAGE, [WireEntry(2, 1, b"l", hlc, b"future")])
-    cut = [(B.node_id, LINEAGE, 9)]
-    rig.receive(B, heartbeat_from(B, *cut))
-    assert pulls(rig.wait(0.6)) == [pull(2)]
-    rig.receive(B, B.envelope(Chunk(2, 0, LINEAGE, [GROUP], cut, (B.node_id, LINEAGE, 1), False)))
-    rig.commit()
-    rig.receive(B, B.envelope(Chunk(2, 1, LINEAGE, [future], None, (B.node_id, LINEAGE, 5), False)))
-    rig.commit()
-    ((again, *_),) = [pulls(rig.wait(6.0))]
-    assert isinstance(again, Pull)
-    assert again.resume_vector is not None
-    assert again.resume_vector.heads == [(B.node_id, LINEAGE, 1)]
 
 
 def test_pull_reports_staged_entries_of_the_peer() -> None:

@@ -12,7 +12,7 @@ from peernode.protocol.limits import REPAIR_STEP_ROWS_MAX
 from peernode.protocol.outcomes import KeyspaceDropped
 
 from ..fixtures.node import Peer, effects_of
-from ..recovery.fast_joiners import AHEAD_MS, join_and_sync
+from ..recovery.fast_joiners import AHEAD_MS, join_and_sync, retract_future
 from .rig import FULL_KEY, KEY, Site, add, expire, overwrite, remove
 
 
@@ -26,6 +26,7 @@ def correct_clock(site: Site) -> None:
     join_and_sync(site, *peers)
     for peer in peers:
         site.sample_clock(peer, ahead_ms=-AHEAD_MS)
+    retract_future(site)
     site.run(Tick())
     assert site.time_ms == wrong_ms - AHEAD_MS
 

@@ -2,9 +2,12 @@
 
 from __future__ import annotations
 
+from peernode.protocol.clock import COUNTER_BITS
+from peernode.protocol.core.effects import Effect, Stage
 from peernode.protocol.replica.messages import Chunk
 
-from ..fixtures.node import Peer, Rig
+from ...sim.cluster.old_retractions import retract
+from ..fixtures.node import Peer, Rig, effects_of
 
 AHEAD_MS = 600_000
 
@@ -15,3 +18,11 @@ def join_and_sync(rig: Rig, *peers: Peer) -> Rig:
         rig.join(peer)
         rig.receive(peer, peer.envelope(Chunk(session, 0, 1, [], [], None, True)))
     return rig
+
+
+def retract_future(rig: Rig) -> list[Effect]:
+    """Let a node retract its entries after the present, as a leaf does, and return the effects."""
+    turn = rig.node.begin(rig.now)
+    retract(rig.node.components, turn, rig.node.queries.time_ms(rig.now) << COUNTER_BITS)
+    rig.staged += effects_of(effects := rig.node.finish(turn), Stage)
+    return effects

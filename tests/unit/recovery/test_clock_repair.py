@@ -1,4 +1,4 @@
-"""Tests of clock repair: entries with future timestamps are retracted and rewritten, and replicas converge."""
+"""A leaf, or a member of 1.0, retracts and rewrites its entries with future timestamps, and replicas converge."""
 
 from __future__ import annotations
 
@@ -10,10 +10,10 @@ from hypothesis import strategies as st
 from msgspec.structs import replace
 
 from peernode.protocol.antientropy.pull_session import RESUME_META_KEY
-from peernode.protocol.clock import AHEAD_MAX_MS, COUNTER_BITS, timestamp_ms
+from peernode.protocol.clock import COUNTER_BITS, timestamp_ms
 from peernode.protocol.core.effects import Effect, Stage
 from peernode.protocol.core.rows import Entry, HeadRow
-from peernode.protocol.inputs import Delete, Increment, Put, Tick
+from peernode.protocol.inputs import Delete, Increment, Put
 from peernode.protocol.keyspaces.definitions import define
 from peernode.protocol.membership.record import MemberRecord
 from peernode.protocol.recovery.write_gate import RunIdentity
@@ -26,7 +26,7 @@ from ...sim.cluster.fakes import Disk
 from ..fixtures.histories import ORIGINS, histories
 from ..fixtures.node import EPOCH_MS, Peer, Rig, effects_of, payloads, sent_messages
 from ..fixtures.replica import ReplicaRig
-from .fast_joiners import AHEAD_MS, join_and_sync
+from .fast_joiners import AHEAD_MS, join_and_sync, retract_future
 
 B, C = Peer("b"), Peer("c")
 LINEAGE, OTHER_LINEAGE = 7, 8
@@ -47,11 +47,11 @@ def rig_with_fast_clock() -> Rig:
 
 
 def correct_clock(rig: Rig) -> list[Effect]:
-    """Deliver clock samples from both peers, and return the effects of the next tick."""
+    """Deliver clock samples from both peers, and return the effects of the repair that begins then."""
     rig.sample_clock(B, ahead_ms=-AHEAD_MS)
     rig.sample_clock(C, ahead_ms=-AHEAD_MS)
     rig.now_s += 0.25
-    return rig.handle(Tick())
+    return retract_future(rig)
 
 
 def staged(effects: list[Effect]) -> list[Entry]:
@@ -65,6 +65,20 @@ def time_ms(rig: Rig) -> int:
 
 
 # The node whose clock was wrong
+
+
+def test_a_member_only_sets_its_clock_back() -> None:
+    """Its entries keep their timestamps, and a TTL keeps its length."""
+    rig = rig_with_fast_clock()
+    before = rig.disk.get(KEYSPACE, b"k")
+    for peer in (B, C):
+        rig.sample_clock(peer, ahead_ms=-AHEAD_MS)
+    rig.wait(4.0)
+    rig.handle(put(b"other"))
+    rig.commit()
+    assert (rig.disk.get(KEYSPACE, b"k"), rig.node.components.replica.retractions.has_any) == (before, False)
+    assert timestamp_ms(rig.disk.get(KEYSPACE, b"other").hlc) == time_ms(rig)
+    assert 55_000 < rig.disk.get(KEYSPACE, b"dated").expires_ms - time_ms(rig) <= 56_000
 
 
 def test_entries_from_the_future_are_written_again() -> None:
@@ -109,27 +123,10 @@ def test_key_expired_by_wrong_clock_stays_expired() -> None:
     rig.wait(0.25)
     correct_clock(rig)
     rig.fail()
-    rig.wait(0.25)
+    retract_future(rig)
+    rig.commit()
     assert rig.node.origin[1] != 1
     assert value(rig) is None
-
-
-def test_retraction_is_announced_once_durable() -> None:
-    """A durable retraction is published in the member record before the rewritten entries are sent.
-
-    The node also re-fetches all entries above the cutoff from its peers.
-    """
-    rig = rig_with_fast_clock()
-    effects = correct_clock(rig)
-    cutoff = time_ms(rig) << COUNTER_BITS
-    assert not {MemberRecord, Batch, Pull} & {type(payload) for _, payload in sent_messages(effects)}
-
-    sent = [payload for _, payload in sent_messages(rig.commit())]
-    assert [type(payload) for payload in sent] == [MemberRecord, Pull, Batch]
-    record, pull, batch = sent
-    assert isinstance(record, MemberRecord) and isinstance(pull, Pull) and isinstance(batch, Batch)
-    assert (record.voided, pull.refetch_above) == ([(1, cutoff)], cutoff)
-    assert (batch.lineage, batch.first, batch.last) == (rig.node.origin[1], 1, 4)
 
 
 class LargeDisk(Disk):
@@ -174,28 +171,13 @@ def test_keys_stay_readable_during_repair() -> None:
     assert abs(timestamp_ms(entry.hlc) - time_ms(rig)) < 10
 
 
-def test_repair_needs_majority_of_clocks() -> None:
-    """One of two peers reporting a different time does not trigger clock repair."""
-    rig = rig_with_fast_clock()
-    rig.sample_clock(B, ahead_ms=-2 * AHEAD_MS)
-    assert (staged(rig.wait(0.5)), rig.node.origin[1]) == ([], 1)
-
-
-def test_small_skew_needs_no_repair() -> None:
-    """Entries less than `AHEAD_MAX_MS` in the future are merged by peers, so they are not retracted."""
-    rig = rig_with_fast_clock()
-    for peer in (B, C):
-        rig.sample_clock(peer, ahead_ms=1_000 - AHEAD_MAX_MS)
-    assert (staged(rig.wait(0.5)), rig.node.origin[1]) == ([], 1)
-
-
 def test_repair_is_retried_after_failed_commit() -> None:
-    """A retraction that failed to commit is not announced, and the next attempt rewrites the same entries."""
+    """A retraction that failed to commit is repeated, and rewrites the same entries."""
     rig = rig_with_fast_clock()
     correct_clock(rig)
-    assert payloads(rig.fail(), MemberRecord) == []
+    rig.fail()
     rig.now_s += 0.25
-    assert [entry.key for entry in staged(rig.handle(Tick()))] == [b"k", b"dated", b"gone"]
+    assert [entry.key for entry in staged(retract_future(rig))] == [b"k", b"dated", b"gone"]
 
 
 def test_retraction_survives_restart() -> None:
@@ -264,29 +246,6 @@ def test_earliest_cutoff_applies() -> None:
         True,
     ]
     assert rig.replica.retractions.earliest_cutoff == 4
-
-
-def test_deferred_entry_is_merged_once_retracted() -> None:
-    """A retracted future entry is merged without advancing the clock, and loses against its rewritten copy."""
-    rig = join_and_sync(Rig().start(), B)
-    hlc = EPOCH_MS + int(rig.now_s * 1000) + AHEAD_MS << COUNTER_BITS
-    true = WireEntry(1, KEYSPACE, b"k", EPOCH_MS << COUNTER_BITS, b"true")
-    deferred = Batch(LINEAGE, 1, 1, [WireEntry(1, KEYSPACE, b"k", hlc, b"future")])
-    rig.receive(B, B.envelope(deferred, seq=1))
-    assert rig.node.components.replica.future.deferred != {}
-
-    rig.receive(B, B.signed_record(1, voided=[(LINEAGE, hlc - 1)]))
-    rig.receive(B, B.envelope(Batch(OTHER_LINEAGE, 1, 1, [true]), seq=2))
-    rig.wait(0.3)
-    assert rig.node.components.replica.future.deferred == {}
-    rig.receive(B, B.envelope(deferred, seq=3))
-    rig.commit()
-    assert rig.node.components.replica.versions.vector == {
-        (B.node_id, LINEAGE): 1,
-        (B.node_id, OTHER_LINEAGE): 1,
-    }
-    assert value(rig) == b"true"
-    assert rig.node.components.clock.last < hlc
 
 
 def test_entry_superseded_by_retracted_entry_is_refetched() -> None:

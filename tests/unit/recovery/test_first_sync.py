@@ -1,9 +1,8 @@
-"""Tests of a node's first sync, mainly with rows that are deferred for their future timestamps."""
+"""Tests of a node's first sync."""
 
 from __future__ import annotations
 
 from peernode.protocol.core.effects import Stage
-from peernode.protocol.inputs import Tick
 from peernode.protocol.keyspaces.definitions import define
 from peernode.protocol.replica.entry import WireEntry
 from peernode.protocol.replica.messages import Chunk, OriginRows
@@ -20,39 +19,13 @@ def session(rig: Rig, peer: Peer, number: int) -> None:
     rig.commit()
 
 
-def rig_with_slow_clock() -> tuple[Rig, Peer]:
-    """Return a new node and its peer, after a first sync session with a row a day ahead of the node's clock."""
+def test_node_with_slow_clock_takes_all_rows() -> None:
+    """A row that is a day ahead of the node's clock does not hold up the first sync."""
     rig, peer = Rig().start("a:1"), Peer("a")
     rig.join(peer)
     session(rig, peer, 1)
-    assert rig.node.components.replica.future.deferred
-    return rig, peer
-
-
-def test_node_with_slow_clock_waits_for_deferred_rows() -> None:
-    """A deferred key is `unavailable` rather than absent, and arrives once the node has measured the clocks."""
-    rig, peer = rig_with_slow_clock()
-    assert rig.node.queries.root_store.get("default", b"k", rig.now).code == "unavailable"
-    for _ in range(3):
-        rig.sample_clock(peer, 2 * AHEAD_MS)  # with two nodes, cluster time is the mean of both clocks
-    rig.handle(Tick())
-    session(rig, peer, 2)
-    assert (
-        rig.node.queries.root_store.get("default", b"k", rig.now).value,
-        rig.node.queries.root_store.completeness.awaits_first_sync,
-    ) == (
-        b"v",
-        False,
-    )
-
-
-def test_first_sync_does_not_wait_forever_for_future_rows() -> None:
-    """The wait for deferred rows times out, or one member's wrong clock would block reads on all new nodes."""
-    rig, peer = rig_with_slow_clock()
-    for _ in range(12):
-        rig.sample_clock(peer)
-        rig.wait(rig.node.components.config.first_sync_s / 10)
-    assert rig.node.queries.root_store.get("default", b"k", rig.now) is None
+    assert rig.node.queries.root_store.get("default", b"k", rig.now).value == b"v"
+    assert not rig.node.queries.root_store.completeness.awaits_first_sync
 
 
 def test_all_but_last_chunk_of_first_sync_set_more_follows() -> None:

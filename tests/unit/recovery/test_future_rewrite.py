@@ -13,6 +13,7 @@ from peernode.protocol.recovery import future_rewrite
 from peernode.protocol.replica.messages import Chunk
 
 from ..fixtures.node import Peer, Rig, effects_of, outcomes
+from .fast_joiners import retract_future
 
 B, C = Peer("b"), Peer("c")
 AHEAD_MS = 600_000
@@ -57,6 +58,8 @@ def rig() -> Rig:
         rig.handle(Put(key, "default", key, b"v", 60_000))
     rig.commit()
     meet_right_clocks(rig)
+    retract_future(rig)
+    rig.commit()
     while not is_rewritten(rig, stored(rig)[0]):
         step(rig)
     assert is_repairing(rig) and not is_rewritten(rig, stored(rig)[-1])

@@ -8,7 +8,6 @@ from random import Random
 import pytest
 from msgspec.msgpack import encode
 
-from peernode.protocol.clock_ranks import Rank
 from peernode.protocol.commit.transaction import TXN_RECORD, AcceptorState, TxnHeader, TxnId, TxnRecord
 from peernode.protocol.core.effects import Effect
 from peernode.protocol.core.rows import MetaRow, RecordRow
@@ -122,19 +121,6 @@ def test_isolated_start_keeps_store_id() -> None:
     rig.link(B)
     rig.receive(B, B.envelope(pull(LAST_RUN, (LINEAGE, 1))))
     assert (has_same_store_id(rig), rig.node.components.write_gate.is_confirmed) == (True, True)
-
-
-def test_clock_repair_keeps_store_id() -> None:
-    """Clock repair rewrites entries but loses no state, so the store id stays."""
-    rig = Rig(identity=RunIdentity(THIS_RUN, 0, LINEAGE, STORE)).start()
-    rig.handle(Put(None, "default", b"k", b"v"))
-    rig.commit()
-    rig.join(B)
-    rig.sample_clock(B, ahead_ms=-1_200_000, rank=Rank.SYNCHRONIZED)
-    rig.handle(Tick())
-    rig.commit()
-    assert rig.node.origin[1] != LINEAGE
-    assert has_same_store_id(rig)
 
 
 # The store id may change

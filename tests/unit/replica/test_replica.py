@@ -9,9 +9,6 @@ from hypothesis import strategies as st
 from peernode.protocol.clock import AHEAD_MAX_MS, COUNTER_BITS
 from peernode.protocol.core.rows import Entry, HeadRow
 from peernode.protocol.errors import CloseReason, ProtocolViolation, RequestError
-from peernode.protocol.keyspaces.definitions import define, encode
-from peernode.protocol.keyspaces.policies import COORDINATED
-from peernode.protocol.keyspaces.voter_identity import VoterId
 from peernode.protocol.kv.write_validation import check_conditions
 from peernode.protocol.limits import (
     BATCH_BYTES_MAX,
@@ -85,54 +82,23 @@ def test_write_supersedes_versions_its_node_has_seen() -> None:
     assert rig.put(b"k", b"ours").version > ahead.version
 
 
-def test_future_entry_is_neither_merged_nor_covered() -> None:
-    """An entry too far in the future is deferred until its time, along with its author's later entries (S5).
-
-    The author's earlier entries are merged.
-    """
-    origin = ORIGINS[0]
-    rows = [
-        WireEntry(seq, KEYSPACE, b"%d" % seq, hlc, b"") for seq, hlc in ((1, 1), (2, LATEST_HLC + 1), (3, 3))
-    ]
+def test_future_timestamp_stays_with_its_key() -> None:
+    """An entry from the future is merged and covered. Only a write that replaces it is stamped above it (S5)."""
+    origin, future = ORIGINS[0], 2 * LATEST_HLC
+    rows = [WireEntry(seq, KEYSPACE, b"%d" % seq, hlc, b"") for seq, hlc in ((1, 1), (2, future), (3, 3))]
     rig = ReplicaRig()
     with rig.turn() as turn:
-        assert not rig.replica.merge_batch(turn, origin[0], Batch(origin[1], 1, 3, rows))
+        assert rig.replica.merge_batch(turn, origin[0], Batch(origin[1], 1, 3, rows))
     rig.commit()
-    assert [entry.seq for entry in rig.disk.entries.values()] == [1]
-    assert rig.replica.versions.vector == {origin: 0}
-    assert rig.put(b"k").hlc < LATEST_HLC  # the future timestamp did not advance the clock
-
-    assert not rig.replica.future.release_deferred(NOW)
-    assert rig.replica.future.release_deferred(Instant(1.0, 1001))
-    assert rig.replica.future.deferred == {}
-
-
-def test_entry_committed_by_voters_is_merged_despite_future_timestamp() -> None:
-    """Once a keyspace is known to have voters, its future entries are merged without advancing our clock."""
-    origin = ORIGINS[0]
-    bank = define("bank", COORDINATED, [VoterId(origin[0], bytes(16))])
-    rig = ReplicaRig()
-    for merged in (0, 1):
-        with rig.turn() as turn:
-            assert (
-                rig.replica.merge(turn, origin, [Entry(bank.id, b"k", LATEST_HLC + 1, *origin, 1, b"v")])
-                == merged
-            )
-        rig.keyspaces.apply_entry(bank.key, encode(bank))
-        assert rig.replica.future.release_deferred(NOW) == (not merged)
+    assert rig.disk.coverage() == {origin: Coverage(3)}
+    assert [rig.put(b"2").hlc, rig.put(b"2").hlc] == [future + 1, future + 2]
     assert rig.put(b"k").hlc < LATEST_HLC
 
 
-def test_batch_before_deferred_entry_is_covered() -> None:
-    """Only entries from the first deferred sequence number on have to wait, whatever the arrival order."""
-    origin = ORIGINS[0]
-    rig = ReplicaRig()
-    with rig.turn() as turn:
-        for seq, hlc, is_covered in ((3, LATEST_HLC + 1, False), (2, LATEST_HLC + 1, False), (1, 1, True)):
-            batch = Batch(origin[1], seq, seq, [WireEntry(seq, KEYSPACE, b"%d" % seq, hlc, b"")])
-            assert rig.replica.merge_batch(turn, origin[0], batch) is is_covered
-    rig.commit()
-    assert rig.disk.coverage() == {origin: Coverage(1)}
+def test_impossible_timestamp_is_refused() -> None:
+    """No clock shows such a time, and a write above it would not fit into a message."""
+    with pytest.raises(ProtocolViolation, match="impossible timestamp"):
+        ReplicaRig().merge([Entry(KEYSPACE, b"k", (1 << 62) - 1, *ORIGINS[0], 1, b"v")])
 
 
 def test_readers_see_committed_rows_only() -> None:

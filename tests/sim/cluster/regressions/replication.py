@@ -5,6 +5,9 @@ from __future__ import annotations
 from functools import partial
 from itertools import combinations
 
+from pytest import MonkeyPatch
+
+from peernode.protocol.antientropy.chunk_merger import EntryMerger
 from peernode.protocol.inputs import Put, Received, Tick
 from peernode.protocol.keyspaces.definitions import DEFAULT_KEYSPACE, SYSTEM_KEYSPACE
 from peernode.protocol.replica.vector_checkpoints import CHECKPOINT_KEY_PREFIX
@@ -186,22 +189,26 @@ def require_new_lineage_after_restore(cluster: ScriptedCluster, host: Host, back
     require(host.node.origin != origin, "S1: the node writes under sequence numbers that its peer holds")
 
 
-def interrupted_after_a_future_entry() -> None:
-    """A sync defers entries from the future, and is interrupted. It resumes when their time has come."""
+def interrupted_after_a_deferred_entry() -> None:
+    """A sync has to defer some entries, and is interrupted. It resumes when it can merge them."""
     cluster = ScriptedCluster(2)
     a, c = cluster.nodes
     cluster.isolate(c)
-    clock, limit = c.node.components.clock, cluster.timestamp(0)
     cluster.advance(0.5)
-    clock.max_acceptable = lambda now: limit
+    patch = MonkeyPatch()
+    patch.setattr(
+        EntryMerger, "merge", lambda _, turn, session, *rows: setattr(session, "has_deferred", True)
+    )
     cluster.put(a)
     cluster.fill(a, 100)
     cluster.lose_batches(c)
     cluster.hold_pulls(c, CALM_S)
     cluster.link(a, c)
-    cluster.step_until(lambda: pull_session(c) and pull_session(c).has_deferred)
+    try:
+        cluster.step_until(lambda: pull_session(c) and pull_session(c).has_deferred)
+    finally:
+        patch.undo()
     cluster.isolate(c)
-    del clock.max_acceptable
     cluster.advance(1)
     cluster.heal()
     cluster.check_outcome()

@@ -109,7 +109,7 @@ def reports_no_seqs_behind_gaps(patch):
     patch.setattr(VersionVector, "max_seq_of", VersionVector.staged_head)
 
 
-@caught_by(replication.interrupted_after_a_future_entry, "S2")
+@caught_by(replication.interrupted_after_a_deferred_entry, "S2")
 def resumes_beyond_deferred_entries(patch):
     """The resume point of a sync advances past the entries that it has deferred."""
 

@@ -16,8 +16,8 @@ from peernode.protocol.antientropy.receiver import SyncReceiver
 from peernode.protocol.antientropy.reconcile import Reconciler
 from peernode.protocol.antientropy.sender import SyncSender
 from peernode.protocol.antientropy.write_readiness import Readiness
-from peernode.protocol.clock import HybridClock
 from peernode.protocol.gc.orphan_entry_rewrite import OrphanRewriter
+from peernode.protocol.hybrid_clock import HybridClock
 from peernode.protocol.membership.cluster_view import ClusterView
 from peernode.protocol.membership.node_ephemeral_keys import EphemeralOwners
 from peernode.protocol.recovery.seq_reuse import SeqReuseRepair

@@ -39,7 +39,7 @@ def refresh_forgets_write_time(patch):
             return original(self, turn, full_key, old, *rest)
         value, expires_ms, renews = (*rest, 0)[:3]
         source = refresh_source(old, value, renews)
-        return self.put_at(turn, full_key, old, value, self._clock.tick(turn.now), expires_ms, renews, source)
+        return self.put_at(turn, full_key, old, value, self.clock.tick(turn.now), expires_ms, renews, source)
 
     wrap(patch, Replica, "put_over", as_any_renewal)
 

@@ -41,12 +41,13 @@ def is_plain_put(write: Put | Delete) -> bool:
 
 
 def respond_to_each(puts: list[Put], outcome: object) -> None:
-    """Pass on the outcome of a batch. Each put must have its own entry, which is newer than those before it (D3)."""
+    """Pass on the outcome of a batch. Each put must have its own entry, newer than its key's earlier ones (D3)."""
     outcomes = [outcome] * len(puts)
     if isinstance(outcome, Written):
-        by_age = sorted(outcome.entries, key=lambda it: it.hlc)
+        by_age = sorted(outcome.entries, key=lambda it: (it.key, it.hlc))
         require(
-            [(it.key, it.value) for it in by_age] == [(it.key, it.value) for it in puts],
+            [(it.key, it.value) for it in outcome.entries] == [(it.key, it.value) for it in puts]
+            and by_age == sorted(outcome.entries, key=lambda it: it.key),
             "D3: the entries of a batch differ from its writes, or are out of order",
         )
         outcomes = [Written((entry,)) for entry in outcome.entries]

@@ -1,0 +1,372 @@
+"""No clock changes a value of any data type, and no TTL changes its length while its author keeps running.
+
+Clients take turns, so each write has seen the one before it, and a plain dictionary says what every node must show.
+
+- W1: all nodes show the result of the clients' writes, whatever their clocks do.
+- W2: the timestamp of a new key is not in the future, unless a purged tombstone of its keyspace was.
+- W3: a TTL has what is left of its length, if its author has run since then, and no time service had confirmed it.
+"""
+
+from __future__ import annotations
+
+from functools import partial
+from math import inf
+
+import pytest
+
+from peernode.protocol import clock, ttl_mover
+from peernode.protocol.collections.gc_protection import FloorGuard
+from peernode.protocol.collections.layout import CollectionKind
+from peernode.protocol.core.rows import Entry
+from peernode.protocol.hybrid_clock import HybridClock
+from peernode.protocol.inputs import (
+    CreateKeyspace,
+    Delete,
+    ExpireCollection,
+    Increment,
+    Put,
+    WriteKeys,
+    WriteMembers,
+)
+from peernode.protocol.keyspaces.policies import FWW, MANUAL
+from peernode.protocol.limits import TOMBSTONE_AGE_S
+from peernode.protocol.replica.replica import Replica
+from peernode.protocol.time_steps import PEER_WAIT_S, TimeSteps
+from peernode.protocol.ttl_mover import TtlMover
+
+from ..mutation import caught_by, mutants_of, noop, scripts_of, wrap
+from .checks import require
+from .hosts import Host
+from .scripted import KEYSPACE, ScriptedCluster
+from .tombstone_runs import GC_AGE_S, ignore
+
+HOUR_MS = 3_600_000
+DAY_MS, YEAR_MS = 24 * HOUR_MS, 365 * 24 * HOUR_MS
+SKEWS_MS = (0, 0, 5000, 60_000, DAY_MS, YEAR_MS, -DAY_MS, -YEAR_MS)
+HOLD_S = 1.0
+SETTLE_S = HOLD_S + 2 * PEER_WAIT_S + 1
+HASH = CollectionKind.HASH
+
+
+@pytest.fixture(autouse=True)
+def short_hold(monkeypatch) -> None:
+    monkeypatch.setattr(clock, "JUMP_HOLD_S", HOLD_S)
+
+
+class Clocks(ScriptedCluster):
+    """A cluster whose clocks are set at will, and the values that its clients have written."""
+
+    def __init__(self, nodes: int = 3, seed: int = 0, tombstone_age_s: float = TOMBSTONE_AGE_S) -> None:
+        super().__init__(nodes, tombstone_age_s=tombstone_age_s, steps_max=10**7)
+        self.rng.seed(seed)
+        stored = self.checks.stored  # V1 presumes that most clocks are right
+        self.checks.stored = lambda host, entries, _: stored(host, entries, inf)
+        for policy in (MANUAL, FWW):
+            self.handle(self.nodes[0], CreateKeyspace(ignore, policy, policy))
+        self.values: dict[tuple[str, bytes], bytes | dict | None] = {}
+        self.ttls: dict[bytes, tuple[Host, int, float]] = {}
+        self.poll_s = 0.05
+        self._serial = 0
+        self.advance(3)
+
+    # Clients
+
+    def write(self, host: Host, key: bytes, kind: str, keyspace: str = "default") -> None:
+        self._serial += 1
+        old, value = self.values.get((keyspace, key)), b"v%d" % self._serial
+        field = b"%d" % (self._serial % 3)
+        if kind == "increment" and (old is None or (isinstance(old, bytes) and old.isdigit())):
+            request, value = Increment(ignore, keyspace, key, 1), b"%d" % (int(old or 0) + 1)
+        elif kind in ("add", "remove") and not isinstance(old, bytes):
+            change = value if kind == "add" else None
+            request = WriteMembers(ignore, keyspace, key, HASH, ((field, change, 0),))
+            value = {name: it for name, it in {**(old or {}), field: change}.items() if it} or None
+        elif kind == "batch":
+            request = WriteKeys(ignore, keyspace, [key, key], [b"first", value], [0, 0])
+        elif kind == "delete" or (old and keyspace == FWW):
+            request, value = Delete(ignore, keyspace, key), None
+        else:
+            request = Put(ignore, keyspace, key, value)
+        self.values[keyspace, key] = value
+        self.handle(host, request)
+        self.advance(0.15)
+        self.check_values()
+
+    def write_new_key(self, host: Host) -> None:
+        self.write(host, key := b"new/%d" % self._serial, "put")
+        replica, now = host.node.components.replica, self.instant(host)
+        horizon = replica.timestamp_to_exceed(KEYSPACE, None, now)
+        is_ahead = replica.clock.is_ahead(host.disk.get(KEYSPACE, key).hlc, now)
+        require(
+            not is_ahead or replica.clock.is_ahead(horizon, now), "W2: a wrong year has reached another key"
+        )
+
+    def write_ttls(self, host: Host) -> None:
+        """Set a TTL of an hour on a string, a counter, a hash and a field."""
+        self._serial += 1
+        string, counter, hashed, field = keys = [b"%c/%d" % (kind, self._serial) for kind in b"schf"]
+        deadline_ms = self.time_ms(host) + HOUR_MS
+        self.handle(
+            host,
+            Put(ignore, "default", string, b"v", HOUR_MS),
+            Increment(ignore, "default", counter, 1, HOUR_MS),
+            WriteMembers(ignore, "default", hashed, HASH, ((b"f", b"v", 0),)),
+            ExpireCollection(ignore, "default", hashed, deadline_ms),
+            WriteMembers(ignore, "default", field, HASH, ((b"f", b"v", deadline_ms),)),
+        )
+        self.ttls |= dict.fromkeys(keys, (host, host.boot_count, self.now))
+        self.advance(0.15)
+        self.check_ttls()
+
+    # Clocks
+
+    def set_clocks(
+        self, hosts: list[Host], skew_ms: int, *, restarts: bool, is_synchronized: bool = False
+    ) -> None:
+        """Set some clocks, and check meanwhile that the keys of running authors are never gone."""
+        for host in hosts if restarts else ():
+            self.crash(host, power=False)
+        for host in hosts:
+            host.skew_ms, host.is_synchronized = skew_ms, is_synchronized
+            if restarts:
+                self.boot(host)
+        watched = [host for host in self.nodes if not (restarts and host in hosts)]
+        until_s = self.now + SETTLE_S
+        while self.now < until_s:
+            self.advance(self.poll_s)
+            for key, (author, boot_count, _) in self.ttls.items():
+                if author.boot_count == boot_count:
+                    for host in [author] if restarts else watched:
+                        require(self.ttl_ms(host, key), f"W3: {key} is gone on {host.name}")
+        self.check_values()
+        self.check_ttls()
+
+    def time_ms(self, host: Host) -> int:
+        return host.node.queries.time_ms(self.instant(host))
+
+    # Checks
+
+    def shown(self, host: Host, keyspace: str, key: bytes) -> bytes | dict | None:
+        store, time_ms = host.node.queries.root_store, self.time_ms(host)
+        if keyspace == "default" and store.collections.state((KEYSPACE, key), time_ms):
+            return {
+                it.name: it.value for it in store.collections.index((KEYSPACE, key), time_ms).members.values()
+            }
+        entry = store.get(keyspace, key, self.instant(host))
+        return entry.value if isinstance(entry, Entry) else entry
+
+    def ttl_ms(self, host: Host, key: bytes) -> int:
+        """Return what is left of a TTL, or 0 if its key is gone."""
+        store, time_ms = host.node.queries.root_store, self.time_ms(host)
+        if key.startswith(b"f"):
+            entry = store.collections.member((KEYSPACE, key), b"f", time_ms)
+        else:
+            entry = store.get("default", key, self.instant(host))
+        return entry.expires_ms - time_ms if entry else 0
+
+    def check_values(self) -> None:
+        for (keyspace, key), value in self.values.items():
+            for host in self.nodes:
+                shown = self.shown(host, keyspace, key)
+                require(
+                    shown == value, f"W1: {host.name} shows {shown} for {keyspace}/{key}, and not {value}"
+                )
+
+    def check_ttls(self) -> None:
+        for key, (author, boot_count, written_s) in list(self.ttls.items()):
+            for host in self.nodes if author.boot_count == boot_count else ():
+                error_ms = self.ttl_ms(host, key) - (HOUR_MS - 1000 * (self.now - written_s))
+                require(abs(error_ms) < 2000, f"W3: the TTL of {key} is off by {error_ms} ms on {host.name}")
+            if author.boot_count != boot_count or author.node.components.time.is_confirmed:
+                del self.ttls[key]
+
+    def play(self, steps: int) -> None:
+        rng, kinds = self.rng, ("put", "batch", "delete", "increment", "increment", "add", "add", "remove")
+        for _ in range(steps):
+            for _ in range(6):
+                self.write(rng.choice(self.nodes), rng.choice((b"a", b"b", b"c")), rng.choice(kinds))
+            self.write(rng.choice(self.nodes), b"k", rng.choice(("put", "delete")), rng.choice((MANUAL, FWW)))
+            self.write_new_key(rng.choice(self.nodes))
+            self.write_ttls(rng.choice(self.nodes))
+            hosts, skew_ms = rng.sample(self.nodes, rng.randint(1, len(self.nodes))), rng.choice(SKEWS_MS)
+            is_synchronized = not skew_ms and rng.random() < 0.5
+            self.set_clocks(hosts, skew_ms, restarts=rng.random() < 0.5, is_synchronized=is_synchronized)
+
+
+@pytest.mark.seeds(100, sample=4)
+def test_random_clocks(seed, monkeypatch):
+    """Any clocks are set to any time, with or without restarts. Some runs purge tombstones, or move TTLs slowly."""
+    monkeypatch.setattr(ttl_mover, "TTL_MOVE_ROWS_MAX", 3 if seed % 3 == 0 else ttl_mover.TTL_MOVE_ROWS_MAX)
+    Clocks(2 + seed % 2, seed, GC_AGE_S if seed % 4 > 1 else TOMBSTONE_AGE_S).play(6)
+
+
+def after_a_wrong_year(before: tuple[str, ...], after: tuple[str, ...], **options) -> Clocks:
+    """Write a key while all clocks are a year ahead, and again on each node when they are right."""
+    cluster = Clocks(**options)
+    cluster.set_clocks(cluster.nodes, YEAR_MS, restarts=True)
+    for kind in before:
+        cluster.write(cluster.nodes[0], b"k", kind)
+    cluster.set_clocks(cluster.nodes, 0, restarts=True, is_synchronized=True)
+    for host in cluster.nodes:
+        for kind in after:
+            cluster.write(host, b"k", kind)
+        cluster.write_new_key(host)
+    return cluster
+
+
+def string_is_replaced() -> None:
+    after_a_wrong_year(("put",), ("put", "batch", "delete", "increment"))
+
+
+def hash_is_deleted() -> None:
+    """Its members are later than its header."""
+    after_a_wrong_year(("add", "add", "add"), ("delete", "add"))
+
+
+def purged_key_is_written() -> None:
+    """One node has purged a tombstone from the future, and another still holds it."""
+    cluster = Clocks(tombstone_age_s=GC_AGE_S)
+    writer, holder, _ = cluster.nodes
+    cluster.set_clocks(cluster.nodes, YEAR_MS, restarts=False)
+    cluster.keep_tombstones(holder)
+    cluster.delete_and_purge(writer, b"k")
+    cluster.set_clocks(cluster.nodes, 0, restarts=False, is_synchronized=True)
+    cluster.write(writer, b"k", "put")
+
+
+def time_steps_both_ways() -> None:
+    """The node whose clock is set steps first, and the author follows it."""
+    cluster = Clocks(2)
+    author, other = cluster.nodes
+    cluster.poll_s = 0.001
+    cluster.write_ttls(author)
+    cluster.set_clocks([other], DAY_MS, restarts=False)
+    cluster.set_clocks([other], 0, restarts=False, is_synchronized=True)
+
+
+def fast_clock_is_corrected_across_a_restart(*, was_moved: bool = False) -> None:
+    """The TTLs were set under the fast clock, or were moved when it took over."""
+    cluster = Clocks(2)
+    if was_moved:
+        cluster.write_ttls(cluster.nodes[0])
+    cluster.set_clocks(cluster.nodes, DAY_MS, restarts=False)
+    if not was_moved:
+        cluster.write_ttls(cluster.nodes[0])
+    keys = list(cluster.ttls)
+    for _ in range(2):
+        cluster.set_clocks(cluster.nodes, 0, restarts=True, is_synchronized=True)
+        left_ms = {cluster.ttl_ms(host, key) for host in cluster.nodes for key in keys}
+        require(
+            all(HOUR_MS - 30_000 < it <= HOUR_MS for it in left_ms), f"W3: the TTLs have {left_ms} ms left"
+        )
+
+
+def ttl_is_changed_meanwhile() -> None:
+    """The author moves a TTL without knowing that another node has set a longer one."""
+    cluster = Clocks()
+    author, *others = cluster.nodes
+    cluster.write_everywhere()
+    cluster.put(author, b"s", ttl_ms=HOUR_MS)
+    cluster.advance(0.5)
+    cluster.isolate(author)
+    cluster.touch(others[0], b"s", 2 * DAY_MS)
+    cluster.set_clocks([author], 60_000, restarts=False, is_synchronized=True)
+    author.skew_ms, author.is_synchronized = 0, False
+    cluster.heal()
+    require(cluster.ttl_ms(author, b"s") > DAY_MS, "W3: a move has undone a later change of the TTL")
+
+
+def test_restored_member_undoes_no_overwrite():
+    """The member lacks an overwrite that it made under a fast clock, and that the other two have stored."""
+    cluster = Clocks()
+    author, *others = cluster.nodes
+    cluster.write(author, b"k", "put")
+    cluster.set_clocks(cluster.nodes, HOUR_MS, restarts=True)
+    cluster.write(author, b"early", "put")
+    backup = author.disk.copy()
+    cluster.write(author, b"k", "put")
+    for host in cluster.nodes:
+        cluster.crash(host, power=False)
+        host.skew_ms, host.is_synchronized = 0, True
+    for host in others:
+        cluster.boot(host)
+    cluster.restore(author, backup)
+    cluster.hold_pulls(author, 1)
+    cluster.advance(SETTLE_S)
+    cluster.check_values()
+
+
+@caught_by(string_is_replaced, "W1|H1")
+@caught_by(purged_key_is_written, "W1|H1|S2")
+def stamps_by_the_clock(patch):
+    """A write is not stamped above the entry that it replaces."""
+    patch.setattr(Replica, "timestamp_to_exceed", lambda *_: 0)
+
+
+@caught_by(hash_is_deleted, "W1")
+def overlooks_rows(patch):
+    """A delete is stamped above the header of a collection, but not above its rows."""
+    patch.setattr(FloorGuard, "newest_row_timestamp", lambda *_: 0)
+
+
+@caught_by(string_is_replaced, "W2")
+def keeps_a_fast_clock(patch):
+    """A node never sets its hybrid clock back."""
+
+    def catch_up(original, hybrid, now):
+        last = hybrid.last
+        original(hybrid, now)
+        hybrid.observe(last)
+
+    wrap(patch, HybridClock, "catch_up", catch_up)
+
+
+@caught_by(time_steps_both_ways, "W3")
+def moves_no_ttl(patch):
+    """A step of cluster time leaves the expiries where they are."""
+    patch.setattr(TtlMover, "_note_writes", noop)
+
+
+@caught_by(time_steps_both_ways, "W3")
+def steps_before_its_peers(patch):
+    """A node does not wait for the TTLs that its peers move."""
+    patch.setattr(TtlMover, "has_ttls", lambda _: False)
+
+
+@caught_by(time_steps_both_ways, "W3")
+def steps_at_once(patch):
+    """A node steps before its own TTLs have moved."""
+    patch.setattr(TimeSteps, "_may_step", lambda *_: True)
+
+
+@caught_by(fast_clock_is_corrected_across_a_restart, "W3")
+@caught_by(partial(fast_clock_is_corrected_across_a_restart, was_moved=True), "W3")
+def keeps_long_ttls(patch):
+    """The TTLs of an earlier run stay as long as a fast clock has made them."""
+    patch.setattr(ttl_mover.FutureTimestampJudge, "is_wrong", noop)
+
+
+@caught_by(ttl_is_changed_meanwhile, "W3")
+def moves_by_a_new_refresh(patch):
+    """A move has a new timestamp."""
+    patch.setattr(
+        Replica,
+        "refresh_in_place",
+        lambda self, turn, it, *fields: self.put(turn, (it.keyspace, it.key), *fields),
+    )
+
+
+MUTANTS = mutants_of(__name__)
+
+
+@pytest.mark.parametrize("schedule", scripts_of(MUTANTS))
+def test_schedule_passes_without_mutants(schedule):
+    """No value changes, and each TTL keeps its length."""
+    schedule()
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("mutant", MUTANTS, ids=str)
+def test_mutant_is_caught(mutant):
+    """Each mutant makes its schedule violate its invariant."""
+    mutant.assert_caught()
