@@ -22,11 +22,11 @@ from ...client import PeernodeError
 from ..version_store import VersionWrite
 from ..versions import ID_BYTES, ItemVersion, StoredVersions, nearest_ancestors
 from .disk.directory_io import MISSING_PATH_ERRNOS, SyncedDirectory, UnreadContent, UnsupportedPath
-from .disk.watcher import walk
 from .history.archive import Archive
 from .history.keeper import NO_ROOM_REASON, VersionKeeper
 from .history.timeline import Timeline
-from .ignore.rules import IGNORE_FILE, IgnoreRules
+from .ignore.incoming_rules import check_uncovers_nothing
+from .ignore.rules import IgnoreRules
 from .large.large_files import CHANGED_REASON, LargeFiles, TransferPending
 from .merge_cases import Backup, PathAction, PathFacts, choose_action, choose_backup
 from .merge_plan import MergePlan, prepared_writes
@@ -42,7 +42,6 @@ from .path_versions import (
     StatSignature,
     body_of,
     conflict_paths,
-    display_path,
     parents_of,
     resolve_siblings,
     summarized,
@@ -114,7 +113,7 @@ class PathMerger:
     def merge(
         self,
         signatures: dict[bytes, StatSignature],
-        is_ignored: Callable[[bytes, bool], bool],
+        rules: IgnoreRules,
         before_writing: Callable[[], None],
     ) -> bool:
         """Merge the given paths with the keyspace. Return whether anything was written to the directory.
@@ -137,7 +136,7 @@ class PathMerger:
             last_reason = self.blocked.pop(path, None)
             kind = body_of(resolve_siblings(stored)[0]).kind if stored.versions else ABSENT
             is_directory = (kind or self._state_db.get(path).local.kind) == DIRECTORY
-            if plan.has_put(path) or (not signatures[path] and is_ignored(path, is_directory)):
+            if plan.has_put(path) or (not signatures[path] and rules.is_ignored(path, is_directory)):
                 continue
             try:
                 on_disk = self._read(path, signatures[path])
@@ -169,7 +168,7 @@ class PathMerger:
         )
         if plan.writes.keys() - were_blocked:  # retries of failed writes must not trigger a reload
             before_writing()
-        return bool(plan.writes) and self._write(plan, were_blocked, is_ignored)
+        return bool(plan.writes) and self._write(plan, were_blocked, rules)
 
     def is_unfinished(self, path: bytes, before: ItemVersion | None) -> bool:
         """Return whether a path that was just merged may need another merge.
@@ -187,6 +186,8 @@ class PathMerger:
         A change is synced before anything is recorded about it. Otherwise a power cut could empty or remove the
         file, and that would be sent as the next edit.
         """
+        if signature:
+            self._directory.check_unused(path, is_replacing=False)
         try:
             on_disk = self._directory.read(path)
         except UnreadContent as unread:
@@ -364,6 +365,7 @@ class PathMerger:
             return self._plan_time(plan, path, record, on_disk, winner)
         if body.kind == ABSENT == record.local.kind:
             return PathRecord(summarized(winner), stored.context)
+        self._directory.check_unused(path, is_replacing=True)
         is_only_copy = self._keeps_local(path) and record.has_local_change and record.local.kind != DIRECTORY
         is_kept = (
             record.local.kind and (record.version or is_only_copy) and not body.has_same_content(on_disk)
@@ -542,27 +544,23 @@ class PathMerger:
                     break
         return puts
 
-    def _write(
-        self,
-        plan: MergePlan,
-        were_blocked: set[bytes],
-        is_ignored: Callable[[bytes, bool], bool],
-    ) -> bool:
+    def _write(self, plan: MergePlan, were_blocked: set[bytes], rules: IgnoreRules) -> bool:
         done: dict[bytes, PathRecord] = {}
 
         def is_local(path: bytes, is_directory: bool) -> bool:
             record = done.get(path, self._state_db.get(path))
             is_unsent = self._is_receive_only and not (record.version and body_of(record.version).kind)
-            return is_ignored(path, is_directory) or record.is_leftover or is_unsent
+            return rules.is_ignored(path, is_directory) or record.is_leftover or is_unsent
 
         bodies = {path: body_of(version) for path, (version, _) in plan.writes.items()}
+        links = rules.links()
         with closing(prepared_writes(self._directory, bodies)) as paths:
             for path in paths:
                 version, context = plan.writes[path]
                 try:
                     body, summary = bodies[path], self._state_db.get(path).local
-                    if body.kind == ABSENT and path.endswith(b"/" + IGNORE_FILE):
-                        self._check_hides_nothing(path, is_ignored)
+                    if files := links.get(path, []) + [path] * is_ignore_file(path):
+                        check_uncovers_nothing(self._directory.root, rules, self._state_db, path, body, files)
                     if not (
                         body.kind == ABSENT
                         and summary.kind == DIRECTORY
@@ -600,22 +598,6 @@ class PathMerger:
         self._directory.sync()
         self._state_db.update(done.items())
         return bool(done)
-
-    def _check_hides_nothing(self, ignore_file: bytes, is_ignored: Callable[[bytes, bool], bool]) -> None:
-        """Raise UnsupportedPath if deleting a nested ignore file would replicate local files.
-
-        The files that it hides may contain secrets.
-        """
-        root = self._directory.root
-        directory = ignore_file.removesuffix(IGNORE_FILE)
-        other_rules = IgnoreRules(root, without=ignore_file)
-        for path, signature in walk(os.fsencode(root), other_rules, {}, start=directory):
-            if signature and is_ignored(path, self._directory.is_directory(path)):
-                raise UnsupportedPath(
-                    "this ignore file was deleted on another machine, "
-                    f"but still hides {display_path(path)} on this machine; move the hidden files"
-                    " away, or delete this ignore file to distribute them"
-                )
 
     def _revive_parents(self, paths: Iterable[bytes]) -> None:
         """Republish parent directories of `paths` that the cluster has deleted but that still exist locally."""

@@ -34,6 +34,7 @@ from .disk.directory_io import SyncedDirectory, UnreadContent
 from .disk.watcher import FileWatcher
 from .history.archive import Archive
 from .history.locations import HistoryHome
+from .ignore.databases import database_of
 from .ignore.rules import IGNORE_FILE, IgnoreRules
 from .large.large_files import LargeFiles
 from .large.large_format import file_version_store, unpack_file_version
@@ -52,6 +53,7 @@ from .path_versions import (
 )
 from .reload.command import Reloader
 from .report import RecentChanges, local_change_fields, stall_problem
+from .root_mode import MODE_KEY, sync_root_mode
 from .safeguards.granted_subdirectories import GrantedSubdirectories
 from .safeguards.missing_files import is_ignore_file
 from .safeguards.mount_monitor import RESUME_FILE, VolumeMonitor
@@ -138,7 +140,7 @@ class DirectoryMirror:
         )
         self._recent = RecentChanges()
         self._stalls = PathStallMonitor(lambda path: state_db.get(path).context)
-        self._databases = DatabaseReport(self._ignore_rules, state_db, self._store, bridge.log)
+        self._databases = DatabaseReport(self._ignore_rules, state_db, self._store)
         has_ignore_file = os.path.lexists(directory.root / os.fsdecode(IGNORE_FILE))
         if may_have_ignored_other_paths(state_db.meta, has_ignore_file=has_ignore_file):
             self._distrust_interrupted(missing_paths(directory.root, state_db.records))
@@ -157,6 +159,7 @@ class DirectoryMirror:
         self._scan_began_s = self._last_scan_s = self._earliest_scan_s = -math.inf
         self._scan_interval_s = SCAN_INTERVAL_RANGE_S[0]
         self._watch_error = ""
+        self._has_new_mode = False
         self._missed_by_inotify: set[bytes] = set()
         """Changed paths that a periodic scan has found, and that inotify has not reported so far."""
         self._retries: dict[bytes, tuple[str, float]] = {}
@@ -228,7 +231,7 @@ class DirectoryMirror:
         # Fetch the ignore file first, because it determines which other paths are synchronized.
         is_new = self._state_db.get(IGNORE_FILE).version is None
         if is_new and self._root.check() and not self._directory.signature(IGNORE_FILE):
-            self._merger.merge({IGNORE_FILE: ()}, self._ignore_rules.is_ignored, self._reloader.schedule)
+            self._merger.merge({IGNORE_FILE: ()}, self._ignore_rules, self._reloader.schedule)
         changes = bridge.node.watch(self._store.prefix, keyspace=bridge.keyspace)
         self._remote_changes = dict.fromkeys(self._state_db.records)
         while not changes.is_complete and not bridge.is_stopped:
@@ -254,7 +257,7 @@ class DirectoryMirror:
         change = change._replace(key=change.key.removeprefix(self._store.prefix))
         if change.type == "resync":
             self._remote_changes.update(dict.fromkeys(self._state_db.records.copy()))
-        elif is_safe_path(change.key) or change.key == HORIZON_KEY:
+        elif is_safe_path(change.key) or change.key in (HORIZON_KEY, MODE_KEY):
             if change.type == "delete":
                 self._remote_changes[change.key] = ""
             else:
@@ -331,7 +334,7 @@ class DirectoryMirror:
 
     def _merge(self, signatures: dict[bytes, StatSignature]) -> None:
         before = {path: self._state_db.get(path) for path in signatures}
-        if self._merger.merge(signatures, self._ignore_rules.is_ignored, self._reloader.schedule):
+        if self._merger.merge(signatures, self._ignore_rules, self._reloader.schedule):
             self._reloader.schedule()
         for path in signatures:
             self._restores.release(path)
@@ -379,7 +382,8 @@ class DirectoryMirror:
             self._store.forgotten.refresh()
         while self._remote_changes:
             path, version = self._remote_changes.popitem()
-            if path == HORIZON_KEY:
+            self._has_new_mode |= path == MODE_KEY
+            if path in (HORIZON_KEY, MODE_KEY):
                 continue
             if version == "":
                 self._stored_keys.discard(path)
@@ -388,6 +392,9 @@ class DirectoryMirror:
             self._databases.invalidate(path)
             if not version or version != self._state_db.get(path).context:
                 self._due[path] = now_s
+        if not self._subdirectory:
+            sync_root_mode(self._bridge, self._directory.root, self._state_db, has_arrived=self._has_new_mode)
+            self._has_new_mode = False
         self._recheck(self._large.take_done())
         while changed_paths:
             path = changed_paths.pop()
@@ -460,7 +467,7 @@ class DirectoryMirror:
         self._bridge.log(f"the periodic comparison found a missed change: {display_path(path)} {difference}")
 
     def _read_rules(self) -> None:
-        if self._ignore_rules.refresh(self._due):
+        if self._ignore_rules.refresh(self._due, self._merger.blocked):
             self._watcher.needs_full_scan = True
             self._recheck(self._stored_keys)
         self._bridge.warn("ignore file", self._ignore_rules.problem)
@@ -512,6 +519,7 @@ class DirectoryMirror:
                 self._missed_by_inotify.add(path)
             if self._due.get(path, math.inf) == math.inf:
                 self._due[path] = now_s
+        self._schedule_databases(self._ignore_rules.databases.skipped, now_s)
         if (error := self._watcher.inotify_error) and not self._watch_error:
             self._watch_error = f"{error}; scanning the directory every {FALLBACK_SCAN_INTERVAL_S:g} s"
             self._bridge.log(self._watch_error)
@@ -544,6 +552,7 @@ class DirectoryMirror:
             if self._ignore_rules.is_ignored(path, record.local.kind == DIRECTORY):
                 interrupted.append(path)
             self._unschedule(path)
+            self._schedule_databases([path], now_s)
             return None
         reason = self._find_obstacle(path, signature) if record.local.kind != ABSENT else ""
         if reason:
@@ -561,6 +570,12 @@ class DirectoryMirror:
             if record.version:
                 self._merger.timeline.observe_local(path, is_missing=not signature)
         return signature
+
+    def _schedule_databases(self, skipped: Iterable[bytes], now_s: float) -> None:
+        """Examine the databases of any logs among these paths. A commit into a WAL leaves the database unchanged."""
+        for path in skipped:
+            if path.endswith(b"-wal"):
+                self._due.setdefault(database_of(path), now_s)
 
     def _find_obstacle(self, path: bytes, signature: StatSignature) -> str:
         """Return a message if the directory at or above `path` was replaced by something unsupported.
@@ -634,7 +649,7 @@ class DirectoryMirror:
             "changed_ms": state_db.changed_ms,
             "recent": list(self._recent.items),
             "is_emptied": self._root.is_emptied,
-            **self._databases.fields(),
+            **self._databases.fields(failed),
             "pending": len(pending),
             "bytes_done": bytes_done,
             "bytes_remaining": bytes_remaining,

@@ -61,7 +61,10 @@ def mirror(
         bridge.claim_default_keyspace(f"the keyspace {bridge.keyspace!r}")
     with exclusive_lock(state_path.with_suffix(".lock"), str(root)), closing(StateDb(state_path)) as state_db:
         if "inode" not in state_db.meta:
-            root.mkdir(exist_ok=True)
+            if not root.is_dir():
+                root.mkdir()
+                state_db.set_meta("mode", root.stat().st_mode & 0o777)
+                state_db.set_meta("is_created", True)
             state_db.set_meta("is_new", True)
         state_db.select_subdirectory(prefix := prefix_of(subdirectory))
         directory = SyncedDirectory(root, bridge.name, file_bytes_max)

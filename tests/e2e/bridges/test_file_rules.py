@@ -4,10 +4,12 @@ All bridges use one node, except in the test of reload loops, where machines are
 """
 
 import os
+import subprocess
 
 import pytest
 
 from ...waiting import wait_until
+from .directories import DirectoryPair
 from .file_arrivals import await_text, round_trip, write
 from .running import TIMEOUT_S
 
@@ -29,6 +31,47 @@ def test_ignore_files_keep_secrets_local(bridges):
     round_trip(one, two, "1")
     keys = {it.key.decode() for it in node.scan(keyspace=bridges.keyspace)}
     assert keys == {*rules, "sites", "sites/a", "one.conf", "two.conf"}
+
+
+UNCOVERING_CHANGES = {
+    "edit": "echo '*.key' >.peernodeignore",
+    "delete": "rm .peernodeignore",
+    "nested exception": "echo '!.env' >app/.peernodeignore",
+    "link": "ln -sf app/a .peernodeignore",
+    "target of a link": "echo '*.key' >rules",
+}
+
+
+@pytest.mark.parametrize("change", UNCOVERING_CHANGES)
+def test_another_machine_cannot_uncover_a_file(bridges, change):
+    """The machine keeps its rules until someone there repeats the change. New patterns apply meanwhile."""
+    pair = DirectoryPair(bridges, {"app/a": "a", "rules": ".env\n", ".peernodeignore": ".env\n"})
+    if change == "target of a link":
+        subprocess.run("ln -sf rules .peernodeignore", shell=True, cwd=pair.one, check=True)
+        wait_until((pair.two / ".peernodeignore").is_symlink, TIMEOUT_S)
+    write(pair.two, {"app/.env": "secret"})
+    subprocess.run(UNCOVERING_CHANGES[change], shell=True, cwd=pair.one, check=True)
+    pair.bridge.wait_for_output("still hides app/.env")
+    write(pair.two, {"tls.key": "secret"} if "*.key" in UNCOVERING_CHANGES[change] else {})
+    round_trip(pair.one, pair.two, "refused")
+    assert not any(pair.node.get(it, keyspace=bridges.keyspace) for it in ("app/.env", "tls.key"))
+    pair.shell(f"cd sites; {UNCOVERING_CHANGES[change]}")
+    await_text(pair.one / "app/.env", "secret")
+
+
+def test_a_created_directory_has_the_mode_of_its_source(bridges):
+    """It has that mode before a file is in it, and follows a change. A directory that existed keeps its own."""
+    one, two, three = (bridges.directory / it for it in ("one", "two", "three"))
+    one.mkdir(0o700)
+    three.mkdir(0o755)
+    write(one, {"key": "secret"})
+    for node, root in ("n2", two), ("n1", one), ("n3", three):
+        bridges.start(node, "files", root).wait_for_output("synchronizing")
+    for root, mode in (two, 0o700), (three, 0o755):
+        await_text(root / "key", "secret")
+        assert root.stat().st_mode & 0o777 == mode
+    one.chmod(0o750)
+    wait_until(lambda: two.stat().st_mode & 0o777 == 0o750, TIMEOUT_S)
 
 
 def test_file_removed_while_ignored_is_not_deleted_elsewhere(bridges):

@@ -1,12 +1,13 @@
 """`peernode files` on a directory that also holds SQLite databases."""
 
-import json
 import sqlite3
-from contextlib import closing
+from contextlib import closing, suppress
 
 import pytest
 
+from peernode.bridges.files.disk.directory_io import SyncedDirectory
 from peernode.bridges.files.ignore.rules import IgnoreRules
+from peernode.bridges.files.path_versions import FILE, PathState
 
 from ...waiting import wait_until
 from .directories import DirectoryPair, suspended
@@ -120,22 +121,80 @@ def test_a_managed_database_does_not_hide_an_empty_directory(bridges):
     assert stored_paths(pair) == {"a", "b", "c"}
 
 
-def test_other_databases_in_use_cause_a_warning(bridges):
-    """The log and the status name a database with a WAL or a journal, but no file that only has such a name."""
+def wait_for_use(pair, *names):
+    """Wait until the bridges list these databases as in use."""
+    wait_for_value(lambda: [it["databases_in_use"] for it in pair.status()], list(names))
+
+
+def arrived(path, *items):
+    """Wait until a database has these rows, without creating a WAL beside it."""
+
+    def read():
+        with (
+            suppress(sqlite3.Error),
+            closing(sqlite3.connect(f"file:{path}?mode=ro&immutable=1", uri=True)) as copy,
+        ):
+            return [item for (item,) in copy.execute(ITEMS)]
+        return None
+
+    wait_for_value(read, list(items))
+
+
+def test_a_database_in_use_is_not_sent_until_it_is_closed(bridges):
+    """Its WAL never travels, so a reader of the copy changes nothing. Files that only have such names do travel."""
     pair = DirectoryPair(bridges, {"notes": "1", "notes-journal": "2"})
-    write(pair.two / "rollback.db", SCHEMA)
-    write(outside := bridges.directory / "wal.db", "PRAGMA journal_mode=WAL")  # this needs a journal
-    with closing(sqlite3.connect(outside.rename(pair.two / "wal.db"))) as database:
-        database.executescript(SCHEMA)
-        write(pair.two / "rollback.db", "DELETE FROM item")
-        for name in ("wal.db", "rollback.db"):
-            pair.bridge.wait_for_output(f"{name} is a SQLite database in use")
-        wait_for_value(lambda: pair.status()[1]["databases_in_use"], ["rollback.db", "wal.db"])
-        assert "n2: wal.db is a SQLite database in use" in bridges.command("files", "status").stdout
-        listed = json.loads(bridges.command("files", "status", "--json", "-k", bridges.keyspace).stdout)
-        assert listed[1]["databases_in_use"] == ["rollback.db", "wal.db"]
-    (pair.two / ".peernodeignore").write_text("rollback.db*\n")
-    wait_for_value(lambda: pair.status()[1]["databases_in_use"], [])
+    one, two = pair.one / "app.db", pair.two / "app.db"
+    write(one, f"PRAGMA journal_mode=WAL; {SCHEMA}")
+    arrived(two, "first")
+    with closing(sqlite3.connect(one, isolation_level=None)) as application:
+        application.execute("INSERT INTO item VALUES ('second')")
+        wait_for_use(pair, ["app.db"], [])
+        assert "`peernode sql keep`" in bridges.command("files", "status").stdout
+        assert rows(two, ITEMS) == [("first",)]
+        round_trip(pair.one, pair.two, "read")
+        application.execute("INSERT INTO item VALUES ('third')")
+        assert stored_paths(pair) == {"notes", "notes-journal", "app.db", "sites.conf"}
+    arrived(two, "first", "second", "third")
+    wait_for_equal(pair, [[], []])
+
+
+@pytest.mark.parametrize(
+    ("mode", "use", "change"),
+    [
+        ("WAL", ITEMS, "INSERT INTO item VALUES ('second')"),
+        ("DELETE", ITEMS, "INSERT INTO item VALUES ('second')"),
+        ("DELETE", "BEGIN IMMEDIATE", None),
+    ],
+    ids=["reader with a WAL", "idle connection", "delete during a transaction"],
+)
+def test_an_open_database_is_not_replaced(bridges, mode, use, change):
+    """The other machine's change is applied once the application has closed the file."""
+    pair = DirectoryPair(bridges, {"a": "1", "b": "2"})
+    one, two = pair.one / "app.db", pair.two / "app.db"
+    write(one, f"PRAGMA journal_mode={mode}; {SCHEMA}")
+    arrived(two, "first")
+    inode = two.stat().st_ino
+    with closing(sqlite3.connect(two, isolation_level=None)) as application:
+        application.execute(use).fetchall()
+        write(one, change) if change else one.unlink()
+        wait_for_use(pair, [], ["app.db"])
+        assert two.stat().st_ino == inode
+    arrived(two, "first", "second") if change else wait_until(lambda: not two.exists())
+    wait_for_equal(pair, [[], []])
+    assert not list(pair.two.glob("*conflict*"))
+
+
+@pytest.mark.fast
+def test_no_log_is_written_and_no_file_is_put_beside_one(tmp_path):
+    """SQLite would apply the log to a file that it does not belong to. Version 1.0 has stored such logs."""
+    with closing(sqlite3.connect(tmp_path / "source.db")) as source:
+        source.executescript(f"PRAGMA journal_mode=WAL; {SCHEMA}")
+        (tmp_path / "crashed.db-wal").write_bytes(log := (tmp_path / "source.db-wal").read_bytes())
+    directory = SyncedDirectory(tmp_path, "n1")
+    for name, content in ("new.db-wal", log), ("crashed.db", (tmp_path / "source.db").read_bytes()):
+        with pytest.raises(OSError, match="SQLite database"):
+            directory.write(name.encode(), PathState(FILE, content, 0o600), PathState())
+        assert not (tmp_path / name).exists()
 
 
 @pytest.mark.fast

@@ -2,50 +2,40 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable
+from collections.abc import Iterable
 from itertools import starmap
 from typing import Any
 
+from ....limits import REPORTED_NAMES_MAX
 from ...version_store import VersionStore
-from ..ignore.databases import in_use_warning
+from ..disk.live_databases import IN_USE_REASON
 from ..ignore.rules import IgnoreRules
 from ..path_versions import ABSENT, body_of, display_path, parents_of, resolve_siblings
 from ..state_db import StateDb, path_checksum
 
 
 class DatabaseReport:
-    """Lists managed databases, warns about others, and keeps the former from making directories differ.
+    """Lists the databases that are managed or in use, and keeps skipped files from making directories differ.
 
     The cluster may have a copy of a database from before it was managed. Each bridge has then stopped at another
     version of it, or still follows it. All of them therefore count the cluster's current version in their checksum.
     """
 
-    def __init__(
-        self, rules: IgnoreRules, state_db: StateDb, store: VersionStore, log: Callable[[str], None]
-    ) -> None:
+    def __init__(self, rules: IgnoreRules, state_db: StateDb, store: VersionStore) -> None:
         self._rules = rules
         self._state_db = state_db
         self._store = store
-        self._log = log
         self._changes: dict[bytes, bytes] = {}
         """For each skipped database file, the id of the cluster's version, which is empty for a delete."""
-        self._warned: list[str] = []
 
     def invalidate(self, path: bytes) -> None:
         """Take note that the cluster's version of `path` has changed."""
         self._changes.pop(path, None)
 
-    def fields(self) -> dict[str, Any]:
-        """Return the fields of the report, and log new warnings."""
-        databases = self._rules.databases
-        in_use = sorted(
-            display_path(path) for path in databases.in_use() if not self._rules.is_ignored(path, False)
-        )
-        for name in in_use:
-            if name not in self._warned:
-                self._log(in_use_warning(name))
-        self._warned = in_use
-        return {"databases": databases.managed(), "databases_in_use": in_use}
+    def fields(self, blocked: dict[bytes, str]) -> dict[str, Any]:
+        """Return the fields of the report. `blocked` has the reason for each path that could not be merged."""
+        in_use = sorted(display_path(path) for path, reason in blocked.items() if reason == IN_USE_REASON)
+        return {"databases": self._rules.databases.managed(), "databases_in_use": in_use[:REPORTED_NAMES_MAX]}
 
     def checksum(self, stored_keys: set[bytes]) -> int:
         """Return `StateDb.checksum`, but with the cluster's versions of the skipped paths. Raises PeernodeError."""
@@ -73,13 +63,4 @@ class DatabaseReport:
 def database_notes(directory: dict[str, Any]) -> list[str]:
     """Return the lines about databases for `files status`."""
     node = directory["node"]
-    return [
-        *(
-            f"left to `sql keep` or `sql sync` on {node}: {database}"
-            for database in directory.get("databases", ())
-        ),
-        *(
-            f"warning on {node}: {in_use_warning(database)}"
-            for database in directory.get("databases_in_use", ())
-        ),
-    ]
+    return [f"left to `sql keep` or `sql sync` on {node}: {name}" for name in directory.get("databases", ())]

@@ -12,6 +12,7 @@ from ..history.replacer import Replacer
 from ..large.large_format import file_version_store
 from ..merge_plan import write_order
 from ..path_versions import display_path
+from ..root_mode import MODE_KEY
 from .verify import current_body, difference, keys_of
 
 
@@ -20,7 +21,7 @@ def repair(
 ) -> tuple[list[bytes], dict[bytes, str]]:
     """Give each path the cluster's version. Return the paths that were changed, and why others could not be."""
     store, blobs = file_version_store(node, keyspace, prefix), Blobs(node, keyspace)
-    if next(keys_of(node, keyspace, prefix), None) is None:
+    if all(key == MODE_KEY for key in keys_of(node, keyspace, prefix)):
         part = f"{display_path(prefix)} in " if prefix else ""
         text = f"nothing was repaired, because {part}the keyspace {keyspace!r} is empty on this node"
         raise invalid_error(

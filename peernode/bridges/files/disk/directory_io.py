@@ -39,6 +39,7 @@ from ..path_versions import (
     parents_of,
 )
 from .batch_sync import is_worth_batching, sync_together
+from .live_databases import HEADER, IN_USE_REASON, LOG_HEADERS, LOGS, excluding_sqlite, header_of, is_in_use
 from .read_only import real_mode, writable
 from .staged_file import StagedFile
 from .symlinks import UnportableLink, portable_target
@@ -190,6 +191,19 @@ class SyncedDirectory:
             return is_open_for_writing(parent, name)
         return False
 
+    def check_unused(self, path: bytes, *, is_replacing: bool) -> None:
+        """Raise UnsupportedPath if `path` is a SQLite database that cannot be sent now, or cannot be replaced.
+
+        An idle connection to a database with a rollback journal has no lock, but would keep using a replaced file.
+        """
+        is_used = False
+        with suppress(OSError), self._open_parent(path) as (parent, name):
+            is_used = is_in_use(parent, name, counts_readers=is_replacing) or (
+                is_replacing and header_of(name, parent) == HEADER and is_open_for_writing(parent, name)
+            )
+        if is_used:
+            raise UnsupportedPath(IN_USE_REASON)
+
     @contextmanager
     def preparing(self, bodies: Mapping[bytes, PathState]) -> Iterator[None]:
         """Create and sync many small files at once, under temporary names, for the calls of `write` in the block.
@@ -239,6 +253,10 @@ class SyncedDirectory:
             )
         if body.kind == ABSENT == before.kind:
             return PathState()
+        header = os.pread(staged.fd, len(HEADER), 0) if staged else body.content
+        if path.endswith(LOGS) and header.startswith(LOG_HEADERS):
+            raise UnsupportedPath("the WAL or journal of a SQLite database is never written")
+        self.check_unused(path, is_replacing=True)
         with self._open_writable_parent(path) as (parent, name):
             self._unsynced.add(path)
             if before.kind == DIRECTORY != body.kind:
@@ -252,14 +270,16 @@ class SyncedDirectory:
                         summary = create_at(parent, temp_name, body, staged)
                     created = signature_of(os.fstat(staged.fd)) if staged else ()
                     self._forget_if_changed(path)
-                    rename_at(parent, temp_name, name, EXCHANGE if exists else NO_REPLACE)
+                    with excluding_sqlite(parent, name):
+                        rename_at(parent, temp_name, name, EXCHANGE if exists else NO_REPLACE)
                 except OSError:
                     with suppress(FileNotFoundError):
                         os.unlink(temp_name, dir_fd=parent)
                     raise
             elif exists:
                 self._forget_if_changed(path)
-                os.rename(name, temp_name, src_dir_fd=parent, dst_dir_fd=parent)
+                with excluding_sqlite(parent, name):
+                    os.rename(name, temp_name, src_dir_fd=parent, dst_dir_fd=parent)
             if exists:
                 self._discard_replaced(parent, temp_name, path, before, destination)
             if body.large_content and is_renamed(created, installed := self.signature(path)):

@@ -31,7 +31,7 @@ class StagedFile:
             self.fd = open_unnamed(directory)
         except OSError:
             self._name = STAGED_PREFIX + os.urandom(8).hex().encode()
-            self.fd = os.open(self._name, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600, dir_fd=directory)
+            self.fd = os.open(self._name, os.O_RDWR | os.O_CREAT | os.O_EXCL, 0o600, dir_fd=directory)
         self._directory = os.dup(directory)
 
     def fill(self, size: int, chunks: Iterable[bytes]) -> None:
@@ -97,4 +97,4 @@ def open_unnamed(directory: int) -> int:
     """Create a file without a name. Raises OSError if that is not supported, or if it could not be linked later."""
     if not hasattr(os, "O_TMPFILE") or not os.access(OPEN_FILES, os.X_OK):
         raise OSError(errno.EOPNOTSUPP, os.strerror(errno.EOPNOTSUPP))
-    return os.open(".", os.O_WRONLY | os.O_TMPFILE, 0o600, dir_fd=directory)
+    return os.open(".", os.O_RDWR | os.O_TMPFILE, 0o600, dir_fd=directory)

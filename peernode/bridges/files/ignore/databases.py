@@ -6,7 +6,7 @@ not depend on the user, the peernode home or the path by which the command has r
 `sql keep --send-only` (a sender) creates no such file, and is recognized by its directory in the peernode home. If it
 has another home, that directory is created in this one when the sender is first seen running.
 
-Any other database is copied like an ordinary file, so one that is in use deserves a warning.
+Of any other database, only the WAL and the journal are skipped. See also disk/live_databases.py.
 """
 
 from __future__ import annotations
@@ -19,7 +19,6 @@ from pathlib import Path
 
 from ....limits import REPORTED_NAMES_MAX
 from ....system.daemon_registry import make_directories
-from ....system.descriptors import open_fd
 from ...database_lock import (
     LOCK_SUFFIX,
     SENDER_SUFFIX,
@@ -28,34 +27,29 @@ from ...database_lock import (
     running_senders,
     socket_name,
 )
+from ..disk.live_databases import HEADER, LOG_HEADERS, LOGS, header_of
 from ..path_versions import display_path
 
 LOCK = LOCK_SUFFIX.encode()
-LOGS = (b"-wal", b"-shm", b"-journal")
 SIDE_FILE = re.compile(
     rb"(?:-wal|-shm|-journal|-mj[0-9A-F]{9}|-peernode|-peernode\.new|-incoming|-saving"
     rb"|\.lost-\d{8}-\d{6}(?:-\d+)?(?:-wal|-shm|-journal)?)\Z"
 )
 """Matches what SQLite and `sql keep` append to the name of a database."""
-HEADER = b"SQLite format 3\0"
-JOURNAL_MEMORY_S = 600.0
-"""A rollback journal exists only during a transaction, so its database counts as in use for this long afterwards."""
 SENDERS_MEMORY_S = 1.0
 """How long the list of running `sql keep --send-only` processes is cached."""
 
 
 class Databases:
-    """The databases among the paths that have been passed to `is_managed` and `observe`."""
+    """The databases among the paths that have been passed to `is_managed` and `is_log`."""
 
     def __init__(self, root: Path) -> None:
         self._root = os.fsencode(root) + b"/"
         self._home = home_directory()
         self._senders, self._senders_due_s = set[str](), 0.0
         self.skipped: set[bytes] = set()
-        """The paths for which `is_managed` is true, whether or not they exist."""
+        """The paths for which `is_managed` or `is_log` is true, whether or not they exist."""
         self._managed: set[bytes] = set()
-        self._logs: dict[bytes, float] = {}
-        """For the WAL or journal of each other database, the monotonic time until which it counts as existing."""
 
     def is_managed(self, path: bytes) -> bool:
         """Return whether `path` is a lock file, a managed database or one of its side files.
@@ -71,13 +65,15 @@ class Databases:
         self.skipped.add(path)
         return True
 
-    def observe(self, path: bytes) -> None:
-        """Take note of a synchronized path, which may be the WAL or journal of a database in use."""
-        if path.endswith(LOGS) and (
-            path in self._logs
-            or (len(self._logs) < REPORTED_NAMES_MAX and self._is_sqlite(database_of(path)))
-        ):
-            self._logs[path] = time.monotonic() + JOURNAL_MEMORY_S * path.endswith(b"-journal")
+    def is_log(self, path: bytes) -> bool:
+        """Return whether `path` is the WAL, its index or the journal of a database."""
+        if not path.endswith(LOGS):
+            return False
+        own_header = header_of(self._root + path) or b""
+        if header_of(self._root + database_of(path)) != HEADER and not own_header.startswith(LOG_HEADERS):
+            return False
+        self.skipped.add(path)
+        return True
 
     def refresh(self) -> bool:
         """Stop skipping the databases that no `sql keep` or `sql sync` manages any more.
@@ -90,6 +86,7 @@ class Databases:
         self.skipped = set()
         self._managed = set()
         for path in paths:
+            self.is_log(path)
             self.is_managed(path)
         return True
 
@@ -97,18 +94,9 @@ class Databases:
         """Return the first names of the managed databases."""
         return [display_path(path) for path in sorted(self._managed)[:REPORTED_NAMES_MAX]]
 
-    def in_use(self) -> set[bytes]:
-        """Return the other databases that a program seems to be using."""
-        self._logs = {
-            log: until_s
-            for log, until_s in self._logs.items()
-            if (time.monotonic() < until_s or self._exists(log)) and self._exists(database_of(log))
-        }
-        return set(map(database_of, self._logs))
-
     def _has_bridge(self, path: bytes) -> bool:
         sender = f"{self._home}/{name_in_home(self._root + path)}{SENDER_SUFFIX}"
-        if self._exists(path + LOCK) or os.access(sender, os.F_OK):
+        if os.access(self._root + path + LOCK, os.F_OK) or os.access(sender, os.F_OK):
             return True
         if time.monotonic() >= self._senders_due_s:
             self._senders, self._senders_due_s = running_senders(), time.monotonic() + SENDERS_MEMORY_S
@@ -120,25 +108,6 @@ class Databases:
                 Path(sender).mkdir(0o700)
         return is_sent
 
-    def _exists(self, path: bytes) -> bool:
-        return os.access(self._root + path, os.F_OK)
-
-    def _is_sqlite(self, path: bytes) -> bool:
-        """Read a file's header. Closing it releases no lock, because this process has none on the user's files."""
-        with (
-            suppress(OSError),
-            open_fd(self._root + path, os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK) as file,
-        ):
-            return os.pread(file, len(HEADER), 0) == HEADER
-        return False
-
 
 def database_of(log: bytes) -> bytes:
     return log.rpartition(b"-")[0]
-
-
-def in_use_warning(name: str) -> str:
-    return (
-        f"{name} is a SQLite database in use, and copying it as a file can damage it; "
-        "replicate it with `peernode sql keep`, or list it and its -wal, -shm and -journal files in .peernodeignore"
-    )

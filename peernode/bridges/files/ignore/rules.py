@@ -5,7 +5,8 @@ from __future__ import annotations
 import os
 import re
 import stat
-from collections.abc import Iterable
+from collections import defaultdict
+from collections.abc import Container, Iterable, Mapping
 from contextlib import suppress
 from functools import lru_cache
 from pathlib import Path
@@ -43,19 +44,21 @@ class IgnoreRules:
     """The rules from all ignore files in a directory tree. Each file is read on first use.
 
     The constructor raises PeernodeError if the top-level file has an invalid line. `is_ignored` raises OSError if a
-    file cannot be read. `without` names an ignore file to disregard, to preview the effect of deleting it.
+    file cannot be read. `preview` has contents to assume for some ignore files, to show the effect of a change.
     """
 
-    def __init__(self, root: Path, *, without: bytes = b"") -> None:
+    def __init__(self, root: Path, *, preview: Mapping[bytes, bytes] = {}) -> None:
         self._root = root
         self._files: dict[bytes, IgnoreFile] = {}
         """Parsed ignore files by path. A file that does not exist is cached as empty."""
         self._watched = {IGNORE_FILE}
         """The ignore files that `refresh` checks: those that exist, once existed, or are about to be written."""
-        self._is_excluded = lru_cache(CACHED_PATHS_MAX)(self._match)
+        self.is_excluded = lru_cache(CACHED_PATHS_MAX)(self._match)
         self.databases = Databases(root)
-        self._without = without
-        if not without and (errors := self._file(IGNORE_FILE).errors):
+        self._preview = preview
+        self.refused: dict[bytes, IgnoreRules] = {}
+        """For each path whose incoming change is refused, the rules that it would give. They hide paths too."""
+        if not preview and (errors := self._file(IGNORE_FILE).errors):
             raise invalid_error(errors[0], SYNTAX_HINT)
 
     @property
@@ -68,23 +71,35 @@ class IgnoreRules:
 
     def is_ignored(self, path: bytes, is_directory: bool) -> bool:
         """Return whether `path` is neither sent nor written. No pattern can include a managed database."""
-        if self.databases.is_managed(path) or self._is_excluded(path, is_directory):
-            return True
-        self.databases.observe(path)
-        return False
+        return (
+            self.databases.is_managed(path)
+            or self.databases.is_log(path)
+            or self.is_excluded(path, is_directory)
+            or any(rules.is_excluded(path, is_directory) for rules in self.refused.values())
+        )
 
-    def refresh(self, changed_paths: Iterable[bytes]) -> bool:
-        """Reread the known ignore files and any in `changed_paths`.
+    def links(self) -> dict[bytes, list[bytes]]:
+        """Return the ignore files that are symbolic links, by the path of their target."""
+        root, links = os.fsencode(self._root), defaultdict[bytes, list[bytes]](list)
+        for path in self._watched:
+            if (target := os.path.realpath(root + b"/" + path).removeprefix(root + b"/")) != path:
+                links[target].append(path)
+        return links
 
-        Return whether one has changed, or a database is no longer managed.
+    def refresh(self, changed_paths: Iterable[bytes], blocked: Container[bytes] = ()) -> bool:
+        """Reread the known ignore files and any in `changed_paths`. Forget the refusals that are no longer `blocked`.
+
+        Return whether the rules have changed, or a database is no longer managed.
         """
-        is_released = self.databases.refresh()
+        refused = {path: rules for path, rules in self.refused.items() if path in blocked}
+        is_released = self.databases.refresh() or refused != self.refused
+        self.refused = refused
         self._watched.update(path for path in changed_paths if path.endswith(b"/" + IGNORE_FILE))
         paths = self._watched & self._files.keys()
         if all(read_ignore_file(self._root, path) == self._files[path].content for path in paths):
             return is_released
         self._files.clear()
-        self._is_excluded.cache_clear()
+        self.is_excluded.cache_clear()
         return True
 
     def _match(self, path: bytes, is_directory: bool) -> bool:
@@ -93,7 +108,7 @@ class IgnoreRules:
         A conflict copy is matched under the name of its original.
         """
         parent, _, name = path.rpartition(b"/")
-        if name == b".git" or name.startswith(TEMP_PREFIX) or (parent and self._is_excluded(parent, True)):
+        if name == b".git" or name.startswith(TEMP_PREFIX) or (parent and self.is_excluded(parent, True)):
             return True
         original = CONFLICT_SUFFIX.sub(b"", path)
         if original.rpartition(b"/")[2] == IGNORE_FILE:
@@ -114,10 +129,9 @@ class IgnoreRules:
                 self._files = {
                     other_path: self._files[other_path] for other_path in self._watched & self._files.keys()
                 }
-                self._is_excluded.cache_clear()
-            self._files[path] = parse_file(
-                path, b"" if path == self._without else read_ignore_file(self._root, path)
-            )
+                self.is_excluded.cache_clear()
+            content = self._preview[path] if path in self._preview else read_ignore_file(self._root, path)
+            self._files[path] = parse_file(path, content)
             if self._files[path].content:
                 self._watched.add(path)
         return self._files[path]

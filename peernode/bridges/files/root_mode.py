@@ -1,0 +1,46 @@
+"""Gives a directory that `peernode files` has created the mode of the directory that it copies."""
+
+from __future__ import annotations
+
+import os
+import stat
+from contextlib import suppress
+from functools import reduce
+from operator import and_
+from pathlib import Path
+
+from ..main_loop import Bridge
+from ..version_store import VersionWrite
+from ..versions import ID_BYTES, ItemVersion
+from .disk.read_only import real_mode
+from .large.large_format import file_version_store
+from .path_versions import DIRECTORY, PathState, body_of
+from .state_db import StateDb
+
+MODE_KEY = b"/mode"
+"""The key that stores the mode of the directory itself, unless that is `USUAL_MODE`. No path has this form."""
+USUAL_MODE = 0o755
+
+
+def sync_root_mode(bridge: Bridge, root: Path, state_db: StateDb, *, has_arrived: bool) -> None:
+    """Store a new mode of the directory, or apply one that `has_arrived` if this command has created the directory.
+
+    A machine that joins can only narrow the stored mode. Raises OSError and PeernodeError.
+    """
+    mode, known = real_mode(root.stat().st_mode) & 0o777, state_db.meta.get("mode")
+    is_changed = mode != (USUAL_MODE if known is None else known)
+    if not (is_changed or (has_arrived and state_db.meta.get("is_created"))):
+        return
+    store = file_version_store(bridge.node, bridge.keyspace)
+    stored = store.read([MODE_KEY])[MODE_KEY]
+    modes = [body_of(version).mode for version in stored.versions]
+    if is_changed and not bridge.is_read_only:
+        body = PathState(DIRECTORY, mode=reduce(and_, modes, mode) if known is None else mode)
+        version = ItemVersion(os.urandom(ID_BYTES), (), bridge.clock.now_ms(), bridge.name, body)
+        store.write([VersionWrite(MODE_KEY, version, stored.context)], {})
+    elif modes and not is_changed:
+        with suppress(PermissionError):  # the file system has no modes
+            root.chmod(root.stat().st_mode & stat.S_ISGID | reduce(and_, modes, 0o775) | 0o700)
+        mode = root.stat().st_mode & 0o777
+    state_db.set_meta("is_created", not is_changed)
+    state_db.set_meta("mode", mode)
