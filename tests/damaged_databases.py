@@ -17,6 +17,11 @@ REPORTED = {
     "WITHOUT ROWID; INSERT INTO stock VALUES (1, NULL, 'tea', 2);"
     "CREATE TABLE price (note TEXT, item TEXT PRIMARY KEY) WITHOUT ROWID; INSERT INTO price VALUES (NULL, 'tea')",
     "redefined_function": "CREATE INDEX sale_lower ON sale (lower(item))",
+    "redefined_in_a_filter": "CREATE INDEX sale_some ON sale (item) WHERE lower(item) GLOB 'item*' OR id > 0 "
+    "AND lower(item) GLOB 'iTEM*'",
+    "redefined_in_a_column": "ALTER TABLE sale ADD COLUMN low AS (lower(item)); CREATE INDEX sale_low ON sale (low)",
+    "indexed_default": "ALTER TABLE sale ADD vat REAL DEFAULT 1; ALTER TABLE sale ADD code TEXT DEFAULT 7;"
+    "CREATE INDEX sale_vat ON sale (vat, code)",
 }
 """Migrations of a sound database after which some or all versions of SQLite have findings."""
 UNSUPPORTED = {
@@ -47,6 +52,14 @@ def lose_an_index_write(path):
     offset = _offset_of(path, "sale_item")
     stale = path.read_bytes()[offset : offset + PAGE_BYTES]
     migrate(path, "INSERT INTO sale (item) VALUES ('Late')")
+    _overwrite(path, offset, stale)
+
+
+def lose_an_index_update(path):
+    """Change a sale, and put the earlier page of its index back, which has as many entries."""
+    offset = _offset_of(path, "sale_item")
+    stale = path.read_bytes()[offset : offset + PAGE_BYTES]
+    migrate(path, "UPDATE sale SET item = 'Late' WHERE id = 150")
     _overwrite(path, offset, stale)
 
 

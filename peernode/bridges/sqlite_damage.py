@@ -2,14 +2,15 @@
 
 That check also judges values, and reports sound files: 3.45.1 after `ADD COLUMN vat REAL NOT NULL DEFAULT 0.19`,
 3.40.1 for some `WITHOUT ROWID` tables, and every version for an index on a function that the application has
-redefined. Only `SQLITE_CORRUPT`, a finding about the b-trees, and an index of the wrong size therefore count.
+redefined. Only these therefore count: `SQLITE_CORRUPT`, a finding about the b-trees, an index of the wrong size, and
+a row that is missing from an index whose entries depend on no function or collation.
 """
 
 from __future__ import annotations
 
 import sqlite3
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Container
 from contextlib import closing
 from enum import StrEnum
 from pathlib import Path
@@ -26,10 +27,18 @@ ALL_FINDINGS = 2**31 - 1
 # Parts of SQLite's findings, which have no codes.
 TREE_HEADING = "*** in database"
 WRONG_COUNT = "wrong # of entries in index"
+MISSING_ROW = " missing from index "
 UNUSED_PAGE = "never used"
 
 ZEROS_IN_SCHEMA = "SELECT 1 FROM sqlite_master WHERE CAST(sql AS BLOB) != CAST(substr(sql, 1) AS BLOB)"
 """Finds a statement with a NUL character, at which `substr` stops."""
+PLAIN_INDEXES = """
+    SELECT list.name FROM (SELECT name FROM sqlite_master WHERE type = 'table' AND rootpage) AS owner,
+    pragma_index_list(owner.name) AS list WHERE NOT list.partial AND NOT EXISTS (
+        SELECT 1 FROM pragma_index_xinfo(list.name) AS part WHERE part.cid = -2 OR upper(part.coll) != 'BINARY'
+        OR part.cid IN (SELECT cid FROM pragma_table_xinfo(owner.name) WHERE hidden))
+"""
+"""Finds the indexes of whole tables that have no expression, generated column or collation."""
 
 
 class Verdict(StrEnum):
@@ -104,21 +113,24 @@ def _examine(connection: sqlite3.Connection) -> Judgement:
         (first,) = connection.execute("PRAGMA integrity_check(1)").fetchone()
         damage = _as_damage(first)
         if first != "ok" and not damage:
-            damage = _first_damage(connection, f"integrity_check({ALL_FINDINGS})")
+            plain = {name for (name,) in connection.execute(PLAIN_INDEXES)}
+            damage = _first_damage(connection, f"integrity_check({ALL_FINDINGS})", plain)
     except sqlite3.DatabaseError as error:
         if not (_is_unsupported(error) and (damage := _first_damage(connection, "quick_check(1)"))):
             raise
     return Judgement(Verdict.DAMAGED, damage) if damage else Judgement(Verdict.SOUND)
 
 
-def _first_damage(connection: sqlite3.Connection, check: str) -> str:
+def _first_damage(connection: sqlite3.Connection, check: str, plain_indexes: Container[str] = ()) -> str:
     with closing(connection.execute(f"PRAGMA {check}")) as findings:
-        return next(filter(None, (_as_damage(finding) for (finding,) in findings)), "")
+        return next(filter(None, (_as_damage(finding, plain_indexes) for (finding,) in findings)), "")
 
 
-def _as_damage(finding: str) -> str:
+def _as_damage(finding: str, plain_indexes: Container[str] = ()) -> str:
     """Return a finding without its heading if it shows damage, or else ""."""
-    return finding.splitlines()[-1] if finding.startswith((TREE_HEADING, WRONG_COUNT)) else ""
+    _, is_missing, index = finding.partition(MISSING_ROW)
+    is_damage = finding.startswith((TREE_HEADING, WRONG_COUNT)) or (is_missing and index in plain_indexes)
+    return finding.splitlines()[-1] if is_damage else ""
 
 
 def _is_unsupported(error: sqlite3.DatabaseError) -> bool:

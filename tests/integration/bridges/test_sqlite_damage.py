@@ -10,7 +10,15 @@ from peernode.bridges.sql_sync.backend import SyncedTable
 from peernode.bridges.sql_sync.sqlite import SqliteBackend
 from peernode.bridges.sqlite_damage import Verdict, judge_file
 
-from ...damaged_databases import REPORTED, SALES, UNSUPPORTED, lose_an_index_write, migrate, zero_a_sector
+from ...damaged_databases import (
+    REPORTED,
+    SALES,
+    UNSUPPORTED,
+    lose_an_index_update,
+    lose_an_index_write,
+    migrate,
+    zero_a_sector,
+)
 
 
 @pytest.fixture
@@ -28,7 +36,7 @@ def test_a_sound_file_is_never_damaged(till, name):
     assert judgement.is_finished
 
 
-@pytest.mark.parametrize("damage", [zero_a_sector, lose_an_index_write])
+@pytest.mark.parametrize("damage", [zero_a_sector, lose_an_index_write, lose_an_index_update])
 @pytest.mark.parametrize("name", ["plain", *REPORTED])
 def test_damage_is_found_behind_any_number_of_false_findings(till, name, damage):
     """A zeroed sector and a stale page of an index are damage, also after more than SQLite's 100 findings."""

@@ -135,6 +135,8 @@ LOSSES = {
     "DELETE FROM sale WHERE rowid > 1": "the table sale has 1 rows instead of 4",
     "DROP TABLE sale": "the table sale has 0 rows instead of 4",
     "ALTER TABLE sale RENAME TO receipt": "",
+    "ALTER TABLE sale RENAME TO receipt; ALTER TABLE receipt ADD note": "",
+    "CREATE TABLE log AS SELECT 2 FROM sale; DROP TABLE sale": "the table sale has 0 rows instead of 4",
     "INSERT INTO words (words) VALUES ('optimize')": "",
     "DELETE FROM sqlite_stat1": "",
 }

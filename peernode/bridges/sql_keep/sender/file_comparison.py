@@ -19,15 +19,16 @@ TABLES = """
 def describe_lost_rows(database: Path, earlier: Path) -> str:
     """Describe the table that has lost the most rows since an `earlier` version, of those that have lost over half.
 
-    Returns "" if there is none. A missing table counts as renamed to the largest new one. A table that is too damaged
-    to be counted is left to the check of the copies.
+    Returns "" if there is none. A missing table has lost nothing if a new one has all its rows. A table that is too
+    damaged to be counted is left to the check of the copies.
     """
     old, new = _row_counts(earlier), _row_counts(database)
-    renamed = max((count or 0 for name, count in new.items() if name not in old), default=0)
+    added = new.keys() - old.keys()
     losses = [
-        (before - after, name, before, new.get(name, 0))
+        (before - after, name, before, after)
         for name, before in old.items()
-        if before and (after := new.get(name, renamed)) is not None and 2 * after < before
+        if before and (after := new.get(name, 0)) is not None and 2 * after < before
+        if name in new or not any(_has_rows(database, other, earlier, name) for other in added)
     ]
     return "the table {1} has {3} rows instead of {2}".format(*max(losses)) if losses else ""
 
@@ -38,17 +39,24 @@ def has_all_rows(database: Path, earlier: Path, *, allows_updates: bool = True) 
     With `allows_updates`, an equal number of rows is enough, although they may be other rows.
     """
     counts = _row_counts(database)
+    return all(
+        (allows_updates and count is not None and counts.get(name) == count)
+        or _has_rows(database, name, earlier, name)
+        for name, count in _row_counts(earlier).items()
+    )
+
+
+def _has_rows(database: Path, table: str, earlier: Path, earlier_table: str) -> bool:
+    """Return whether a table has all rows of an earlier one, in their order. A renamed one may have more columns."""
     with (
         suppress(sqlite3.DatabaseError),
         closing(_connect(database)) as new,
         closing(_connect(earlier)) as old,
     ):
-        for name, count in _row_counts(earlier).items():
-            if not allows_updates or count is None or counts.get(name) != count:
-                remaining = new.execute(query := f"SELECT * {_source(name)}")
-                if not all(row in remaining for row in old.execute(query)):
-                    return False
-        return True
+        rows = old.execute(f"SELECT * {_source(earlier_table)}")
+        width = len(rows.description) if table != earlier_table else None
+        remaining = (row[:width] for row in new.execute(f"SELECT * {_source(table)}"))
+        return all(row in remaining for row in rows)
     return False
 
 
