@@ -4,8 +4,8 @@ NAME_BYTES_MAX = 200
 """The most bytes of a keyspace's name after the prefix. With the longest suffix, it must fit into a file name."""
 FILES_PER_COPY, FILES_SPARE = 12, 128
 """The file descriptors that an idle copy holds, and those reserved for connections and running transfers."""
-TICK_S = 0.5
-"""How often the main thread looks for copies that are due for an update.
+TICK_S, IDLE_TICK_S = 0.5, 2.0
+"""How often the main thread looks for copies that are due for an update, and how often while none is.
 
 A change of a keyspace does not wait for this.
 """

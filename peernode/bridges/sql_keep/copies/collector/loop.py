@@ -62,6 +62,7 @@ class Collector:
         """For each copy that needs an update, the result of its last one, and since when it has been waiting."""
         self._survey_due_s = -math.inf
         self._workers = Workers()
+        self._tick_s = limits.TICK_S
 
     def run(self) -> None:
         bridge = self._bridge
@@ -72,7 +73,7 @@ class Collector:
                         self._step()
                     with bridge.tolerating():  # a node with a full disk stores no report
                         bridge.report(self._report)
-                    if (request := requests.hear(limits.TICK_S)) is not None:
+                    if (request := requests.hear(self._tick_s)) is not None:
                         with suppress(PeernodeError):  # the caller has stopped waiting
                             requests.reply(request, json.dumps(self._answer(request)).encode())
 
@@ -94,6 +95,9 @@ class Collector:
                 self._workers.request(copy)
         self._workers.check(self._copies.values())
         self._note_waiting(now_s)
+        due_s = min([self._survey_due_s, *(copy.due_s for copy in self._copies.values())])
+        rest_s = 0.0 if self._waiting or self._workers.is_busy else due_s - now_s
+        self._tick_s = min(max(limits.TICK_S, rest_s), limits.IDLE_TICK_S)
 
     def _note_waiting(self, now_s: float) -> None:
         earlier, self._waiting = self._waiting, {}
@@ -194,7 +198,7 @@ class Collector:
     def _sweep(self) -> None:
         """Check the next few database copies, and schedule an update of each that another program has changed."""
         self._unswept = self._unswept or deque(self._copies.values())
-        count = max(limits.SWEPT_COPIES_MIN, math.ceil(len(self._copies) * limits.TICK_S / limits.SWEEP_S))
+        count = max(limits.SWEPT_COPIES_MIN, math.ceil(len(self._copies) * self._tick_s / limits.SWEEP_S))
         for copy in [self._unswept.popleft() for _ in range(min(count, len(self._unswept)))]:
             if copy.is_open and not self._workers.has(copy):
                 self._is_unchanged(copy, copy.outcome)

@@ -56,6 +56,10 @@ class Workers:
             if due := [copy for copy in copies if copy.schedule.due_s <= now_s]:
                 self._checker = _start(partial(self._check_round, due))
 
+    @property
+    def is_busy(self) -> bool:
+        return bool(self._running) or any(self._waiting.values())
+
     def has(self, copy: CollectedCopy) -> bool:
         """Return whether the copy is being updated, or is queued for an update."""
         with self._condition:
@@ -95,20 +99,29 @@ class Workers:
                 time.sleep(min(check.took_s, limits.CHECK_REST_S_MAX))
 
     def _work(self, lanes: tuple[Lane, ...]) -> None:
-        while (copy := self._take(lanes)) is not None:
+        copy = None
+        while (copy := self._take(lanes, copy)) is not None:
             copy.take_turn(max(lanes))
             with self._condition:
                 if self._running.pop(copy) or copy.due_s <= time.monotonic():
                     self.request(copy)
 
-    def _take(self, lanes: tuple[Lane, ...]) -> CollectedCopy | None:
+    def _take(self, lanes: tuple[Lane, ...], last: CollectedCopy | None) -> CollectedCopy | None:
+        """Wait for a copy to update. Retry the `last` one if it is due before an idle main thread would look."""
         with self._condition:
             while not self._is_closed:
                 for queue in filter(None, map(self._waiting.get, lanes)):
                     del queue[copy := next(iter(queue))]
                     self._running[copy] = False
                     return copy
-                self._condition.wait()
+                if last is None or (rest_s := last.due_s - time.monotonic()) > limits.IDLE_TICK_S:
+                    self._condition.wait()
+                elif rest_s > 0:
+                    self._condition.wait(rest_s)
+                else:
+                    if not self.has(last):
+                        self.request(last)
+                    last = None
         return None
 
 
