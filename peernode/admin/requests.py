@@ -100,8 +100,7 @@ def request_selected(
     if isinstance(selection, RequestError):
         respond(selection)
         return
-    members, unasked = selection
-    notes: EventRequestResponse = {"unasked": unasked} if unasked else {}
+    members, notes = selection
     results: dict[str, ResultView] = {}
     subscription = sink.subscribe() if params.stream else None
     if isinstance(subscription, RequestError):
@@ -163,10 +162,12 @@ def all_candidates(api: Api) -> list[Candidate]:
     return leaf_candidates(api, members) + members
 
 
-def select_members(api: Api, params: EventRequest) -> tuple[list[Candidate], list[str]] | RequestError:
+def select_members(
+    api: Api, params: EventRequest
+) -> tuple[list[Candidate], EventRequestResponse] | RequestError:
     """Return the members that a request selects, in the order in which batches take them.
 
-    The second list names the absent members that it leaves out by tags that may have changed since.
+    The second value has the fields of the response that name those which it leaves out.
     """
     if sum((params.to is not None, params.tags is not None, params.all, params.want is not None)) > 1:
         return RequestError("invalid", "a request takes only one of `to`, `tags`, `all` and `want`")
@@ -176,23 +177,32 @@ def select_members(api: Api, params: EventRequest) -> tuple[list[Candidate], lis
     leaves = leaf_candidates(api, members)
     if params.to is not None:
         named = select_by_name(api, params.to, topic, members, leaves)
-        return named if isinstance(named, RequestError) else (named, [])
+        return named if isinstance(named, RequestError) else (named, {})
     if api.node.awaits_cluster:
         return NOT_HEARD
     # Leaves come first, because a request that restarts a member cuts off its leaves.
     members = [leaf for leaf in leaves if may_receive(api, leaf.node, topic)] + members
+    ungranted = [
+        leaf.name
+        for leaf in leaves
+        if leaf.may_have(params.tags or {}) and not may_receive(api, leaf.node, topic)
+    ]
     unasked = [
         candidate.name
         for candidate in members
         if candidate.is_away and not candidate.may_have(params.tags or {})
     ]
     members = [member for member in members if member.may_have(params.tags or {})]
+    if not members and ungranted:
+        text = f"the selection matches only leaves that may not read the topic, such as {ungranted[0]}"
+        return RequestError(NO_MATCH.code, text, f"grant them: {receiving_grant(topic).arguments()}")
     if not members:
         return NO_MATCH
     if len(members) > SELECTED_MEMBERS_MAX:
         text = f"the request selects {len(members)} members; the limit is {SELECTED_MEMBERS_MAX}"
         return RequestError("too_large", text, "select fewer members at a time, by their tags")
-    return members, unasked
+    notes: EventRequestResponse = {"unasked": unasked} if unasked else {}
+    return members, {**notes, "ungranted": ungranted} if ungranted else notes
 
 
 def select_by_name(

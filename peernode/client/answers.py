@@ -5,7 +5,7 @@ type checkers; a newer daemon may send additional fields. Times are in milliseco
 `since_ms` are Unix timestamps.
 """
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from typing import Any, Literal, NamedTuple
 
 from ..responses import (
@@ -209,11 +209,15 @@ class MemberResults(list[MemberResult]):
     """The results of `request_members`, one for each selected member.
 
     `unasked` names the absent members that were not selected because their last known tags did not match.
+    `ungranted` names the leaves that were not selected because their users may not read the topic.
     """
 
-    def __init__(self, results: list[MemberResult], unasked: list[str]) -> None:
+    def __init__(
+        self, results: list[MemberResult], unasked: list[str], ungranted: Iterable[str] = ()
+    ) -> None:
         super().__init__(results)
         self.unasked = unasked
+        self.ungranted = list(ungranted)
 
 
 class Notice(NamedTuple):

@@ -42,6 +42,7 @@ class SelectionState:
         self.wait_s = timeout_s + TIMEOUT_S
         self.remaining: list[str] = []
         self._unasked: list[str] = []
+        self._ungranted: list[str] = []
         self._positions: dict[str, int] = {}
         self._results: list[MemberResult] = []
 
@@ -49,13 +50,14 @@ class SelectionState:
     def results(self) -> MemberResults:
         """The results in the order of the selection."""
         ordered = sorted(self._results, key=lambda result: self._positions[result.member])
-        return MemberResults(ordered, self._unasked)
+        return MemberResults(ordered, self._unasked, self._ungranted)
 
     def request(self) -> RpcRequest[dict[str, Any]]:
         return RpcRequest("event.request", self._params | {"stream": True})
 
     def on_subscribed(self, response: dict[str, Any]) -> None:
         self.remaining, self._unasked = response["members"], response.get("unasked", [])
+        self._ungranted = response.get("ungranted", [])
         self._positions = {name: position for position, name in enumerate(self.remaining)}
 
     def on_notification(self, notice: Notice) -> MemberResult:

@@ -118,8 +118,10 @@ def confirm_equality(node: Client, leaves: list[Leaf], reports: list[Report]) ->
         if bridge["equal"] or (bridge.get("subtotal") and bridge["state"] == "idle"):
             groups[bridge["keyspace"]].append(bridge)
     wholes = defaultdict[str, list[Report]](list)
-    for report in (report for report in reports if "subdirectory" not in report):
-        wholes[report["keyspace"]].append(report)
+    alive = {member["name"] for member in node.members() if member["state"] == "alive"} if groups else set()
+    for report in reports:
+        if "subdirectory" not in report and report["node"] in alive:
+            wholes[report["keyspace"]].append(report)
     for keyspace, bridges in groups.items():
         with suppress(NotAllowed):  # if the user may not ask the bridges, the daemon's result stands
             if stored := wholes[keyspace]:

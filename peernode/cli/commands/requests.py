@@ -158,6 +158,10 @@ def report_totals(output: Output, results: MemberResults) -> int:
         output.notice(
             f"not asked, because they are away and last had other tags: {', '.join(results.unasked)}"
         )
+    if results.ungranted:
+        output.notice(
+            f"not asked, because their users may not read the topic: {', '.join(results.ungranted)}"
+        )
     counts = Counter(result.status for result in results)
     if counts["ok"] < len(results) and not output.is_json:
         output.notice(", ".join(f"{count} {status.replace('_', ' ')}" for status, count in counts.items()))

@@ -89,7 +89,8 @@ class EventRequestResponse(TypedDict, total=False):
 
     A request that selects no members by name, by tags or with `all` gets only the first four fields. `stderr` and
     `stdout` have one item for each of `replies`: the responder's output, if it has failed. `unasked` names the absent
-    members that were left out because their last known tags do not match.
+    members that were left out because their last known tags do not match, and `ungranted` the leaves that
+    were left out because their users may not read the topic.
     """
 
     replies: list[ReplyView]
@@ -100,6 +101,7 @@ class EventRequestResponse(TypedDict, total=False):
     subscription: int
     members: list[str]
     unasked: list[str]
+    ungranted: list[str]
 
 
 class Candidate(NamedTuple):

@@ -1,8 +1,7 @@
 """Infers from the grants of the leaves' users which commands should be running on the leaves and on the members.
 
 If a command was never installed, a grant is the only sign that it is missing. A grant for the keyspace of a
-synchronized directory implies a `files` command, because nothing else uses those keys. A grant to read a topic
-implies a responder, because a leaf can use it only to receive requests.
+synchronized directory implies a `files` command, because nothing else uses those keys.
 """
 
 from __future__ import annotations
@@ -18,13 +17,13 @@ from ...bridge_reports import RECEIVES, Report, keeps
 from ..expected_bridges import EXPECTED_BRIDGES, BridgeIdentity
 from .problem_clock import Trouble
 from .site_problems import Site
-from .summary import LOCAL_TOPICS, Summary, bridge_reports
+from .summary import Summary, bridge_reports
 
 REMEDY = "start one there, or remove its user's grant"
 
 
 def note_missing_services(api: Api, sites: Sequence[Site], reports: Sequence[tuple[str, Report]]) -> None:
-    """Add a problem to each connected leaf whose user has a grant for a `files` command or responder that is missing.
+    """Add a problem to each connected leaf whose user has a grant for a `files` command that is missing.
 
     It is missing if none of that user's leaves reports it.
     """
@@ -68,19 +67,9 @@ def _missing(
     unsynced = directories - {
         bridge.keyspace for leaf in summaries for bridge in leaf.bridges if bridge.command == "files"
     }
-    # A stored report may lack the list of responders. Its leaf may then answer any topic.
-    answered = [
-        topic for leaf in summaries for topic in ([""] if leaf.responders is None else leaf.responders)
-    ]
     for grant in grants:
         if grant.scope is Scope.KEYS and grant.keyspace in unsynced:
             yield f"`files` for the keyspace {grant.keyspace}"
-        elif (grant.scope, grant.level) == (Scope.TOPICS, Level.READ):
-            topic = grant.prefix.decode(errors="ignore")
-            if not any(
-                prefix.startswith(topic) or topic.startswith(prefix) for prefix in answered
-            ) and not topic.startswith(LOCAL_TOPICS):
-                yield f"responder for the topic {topic or '*'}"
 
 
 def is_needed_by_leaves(api: Api, bridge: BridgeIdentity) -> bool:

@@ -24,7 +24,7 @@ from .phrases import blames_member_clock
 from .problem_clock import ProblemClock, Trouble
 from .site_problems import Site, assign_copies, expected_copies, mark_replaced, site_troubles
 from .subdirectories import SubdirectoryComparison
-from .summary import BridgeSummary, bridge_reports, decode_summary, total_of
+from .summary import BridgeSummary, bridge_reports, decode_summary, reachable_reports, total_of
 
 SITE_PROBLEMS_MAX = 16
 """The most problems that `leaf.list` shows for one site."""
@@ -119,7 +119,7 @@ def leaf_views(api: Api, leaves: Iterable[KnownLeaf]) -> list[Leaf]:
     A site that should send a database, and has no leaf, gets a row without an id.
     """
     state, reports = SITES.get(api), list(bridge_reports(api))
-    sites = _sites(api, leaves, _totals_on_members(reports))
+    sites = _sites(api, leaves, _totals_on_members(reachable_reports(api)))
     note_missing_services(api, sites, reports)
     missing = assign_copies(api, sites, expected_copies(api, reports))
     views = [*(site.view for site in sites), *map(_blank_view, missing)]

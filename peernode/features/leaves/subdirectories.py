@@ -28,7 +28,7 @@ from ...bridge_reports import (
 )
 from ...text.leaves import Leaf
 from ..surveys import metered_names
-from .summary import bridge_reports
+from .summary import reachable_reports
 
 ANSWER_MS = 2000
 """How long the `peernode files` processes of a keyspace have to report their subdirectories' checksums."""
@@ -71,7 +71,7 @@ class SubdirectoryComparison:
                 copies[bridge["keyspace"]].add(
                     (bridge["keyspace"], bridge["subdirectory"], bridge["subtotal"])
                 )
-        for kind, report in bridge_reports(self._api) if copies else ():
+        for kind, report in reachable_reports(self._api) if copies else ():
             if kind == "files" and "subdirectory" not in report and report["keyspace"] in copies:
                 wholes[report["keyspace"]].append(report)
         self._comparisons = {name: await self._renewed(name, copies[name], wholes[name]) for name in wholes}

@@ -13,12 +13,10 @@ from typing import Any, Literal
 
 import msgspec
 
-from peernode.protocol.access.rights import RESERVED_TOPICS
 from peernode.protocol.errors import try_decode
 from peernode.protocol.features.leaves.link import SUMMARY_BYTES_MAX
-from peernode.protocol.invalidation import Glob
+from peernode.protocol.membership.table import MemberState
 
-from ...api.access.reserved_topics import BRIDGE_TOPICS
 from ...api.api import Api
 from ...bridge_reports import COMMANDS, OUT_OF_SYNC_FIELDS, REPORTS_KEYSPACE, SENDS, Report, decode_report
 from ...responses import NodeFinding
@@ -71,8 +69,6 @@ class Summary(msgspec.Struct, frozen=True, array_like=True):
     """A leaf's status report, which members do not verify. `is_cut` means that a list in it was truncated.
 
     `topics` are the topics of the leaf's running `reply` commands that are meant for the members' requests.
-    `responders` has the topic prefixes of all its responders, including client programs and stopped commands. A
-    stored report may lack it, and it is then None.
     """
 
     name: str
@@ -83,12 +79,11 @@ class Summary(msgspec.Struct, frozen=True, array_like=True):
     bridges: list[BridgeSummary]
     is_cut: bool = False
     topics: list[str] = []
-    responders: list[str] | None = None
 
     @property
     def selection(self) -> object:
         """The parts of a leaf's status report that decide which requests reach the leaf."""
-        return self.tags, self.topics, self.responders
+        return self.tags, self.topics
 
 
 class SummarySchedule:
@@ -144,7 +139,6 @@ def summarize(api: Api, findings: list[NodeFinding]) -> Summary:
     Numbers in the texts of problems are replaced with `#`. Most of them change all the time, and each change would
     cause another report to be sent.
     """
-    findings = [finding for finding in findings if not finding.get("is_awaited")]
     troubled = {finding["bridge"] for finding in findings if "bridge" in finding}
     texts = (re.sub(r"(?<![\w./-])\d[\d.]*(?![\w/-])", "#", finding["text"]) for finding in findings)
     problems = [elide(text, PROBLEM_CHARS_MAX) for text in texts]
@@ -161,19 +155,7 @@ def summarize(api: Api, findings: list[NodeFinding]) -> Summary:
         }
     )
     config, tags = api.node.config, dict(api.node.record.tags)
-    summary = Summary(config.name, config.software, not findings, tags, problems, bridges, topics=topics)
-    return msgspec.structs.replace(summary, responders=_responder_prefixes(api))
-
-
-def _responder_prefixes(api: Api) -> list[str]:
-    expected = EXPECTED_BRIDGES.get(api)
-    commands = (*expected.stopped(), *(connection.identity for connection in expected.running.values()))
-    prefixes = {Glob(command.place.encode()).prefix for command in commands if command.kind == "reply"}
-    prefixes |= {cursor.prefix for cursor in api.node.replay_buffer.cursors if cursor.is_responder}
-    own = (LOCAL_TOPICS.encode(), *BRIDGE_TOPICS, *RESERVED_TOPICS)
-    return sorted(
-        prefix[:TEXT_CHARS_MAX].decode(errors="ignore") for prefix in prefixes if not prefix.startswith(own)
-    )
+    return Summary(config.name, config.software, not findings, tags, problems, bridges, topics=topics)
 
 
 def _bridge_summaries(api: Api, troubled: set[str]) -> Iterator[BridgeSummary]:
@@ -215,8 +197,8 @@ def encode_summary(summary: Summary) -> bytes:
     tags = sorted(summary.tags.items())
     problems = [*summary.problems]
     bridges = [*summary.bridges]
-    topics, responders = [*summary.topics], [*(summary.responders or ())]
-    lists: tuple[list[Any], ...] = tags, problems, bridges, topics, responders
+    topics = [*summary.topics]
+    lists: tuple[list[Any], ...] = tags, problems, bridges, topics
     while True:
         encoded = msgspec.msgpack.encode(summary)
         if len(encoded) <= SUMMARY_BYTES_MAX:
@@ -230,7 +212,6 @@ def encode_summary(summary: Summary) -> bytes:
             bridges=bridges,
             is_cut=True,
             topics=topics,
-            responders=summary.responders and responders,
         )
 
 
@@ -244,6 +225,16 @@ def bridge_reports(api: Api) -> Iterator[tuple[str, Report]]:
     for keyspace, entry in api.store.queries.ephemeral_entries():
         if keyspace == REPORTS_KEYSPACE and (report := decode_report(entry.key, entry.value)):
             yield entry.key.partition(b"/")[0].decode(), report
+
+
+def reachable_reports(api: Api) -> list[tuple[str, Report]]:
+    """Return the `bridge_reports` of the members that are alive. An absent member's report may be outdated."""
+    members = api.node.members.values()
+    alive = {
+        api.node.config.name,
+        *(member.record.name for member in members if member.state is MemberState.ALIVE),
+    }
+    return [(kind, report) for kind, report in bridge_reports(api) if report["node"] in alive]
 
 
 def total_of(report: Report) -> str:

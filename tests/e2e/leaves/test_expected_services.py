@@ -19,7 +19,6 @@ from .prompt_alerts import PROMPT
 
 
 NO_FILES = "it runs no `files` for the keyspace shared; start one there, or remove its user's grant"
-NO_RESPONDER = "it runs no responder for the topic shop; start one there, or remove its user's grant"
 
 
 def await_problems(hub: Daemon, **expected: list[str]) -> None:
@@ -42,7 +41,7 @@ def await_reports(daemon: Daemon, count: int) -> None:
 
 
 def test_a_command_that_was_never_installed_is_missed(fleet: Fleet, tmp_path: Path) -> None:
-    """A leaf that has only keys needs none. A program may be the responder, on another machine of the site too."""
+    """A leaf that has only keys needs none, and a topic needs no responder. One machine of a site is enough."""
     (tmp_path / "shared").mkdir()
     hub = fleet.hub
     fleet.start("hub", "files", tmp_path / "shared", "-k", "shared")
@@ -51,13 +50,11 @@ def test_a_command_that_was_never_installed_is_missed(fleet: Fleet, tmp_path: Pa
     fleet.leaf("shop", "read shared", prefix=PROMPT)
     with hub.connect() as node:
         node.call("user.grant", name="shop", level="read", scope="topics", prefix=b"shop")
-    await_problems(hub, kiosk=[], shop=[NO_FILES, NO_RESPONDER])
+    await_problems(hub, kiosk=[], shop=[NO_FILES])
     fleet.start("shop", "files", tmp_path / "copy", "-k", "shared", "--receive-only")
-    await_problems(hub, kiosk=[], shop=[NO_RESPONDER])
-    office = start_leaf(fleet.daemons("office"), "--ticket", invite_leaf(hub, "shop"), prefix=PROMPT)
-    with office.connect() as node, node.subscribe("shop.*", answers=True):
-        await_problems(hub, kiosk=[], shop=[], office=[])
-    await_problems(hub, kiosk=[], shop=[NO_RESPONDER], office=[NO_RESPONDER])
+    await_problems(hub, kiosk=[], shop=[])
+    start_leaf(fleet.daemons("office"), "--ticket", invite_leaf(hub, "shop"), prefix=PROMPT)
+    await_problems(hub, kiosk=[], shop=[], office=[])
 
 
 @pytest.mark.long

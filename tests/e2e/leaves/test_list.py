@@ -103,6 +103,31 @@ def test_equal_needs_a_confirmation_from_the_members_directory(daemons: Daemons,
             assert (tmp_path / "copy/tea").read_text() == "4"
 
 
+def test_a_server_that_is_down_does_not_prevent_equal(daemons: Daemons, tmp_path: Path) -> None:
+    """Its last report has the old prices, and stays until the member is declared dead."""
+
+    def equality() -> list[bool | None]:
+        rows = json.loads(daemons.command("leaf", "list", "--json", "--node", "hub").stdout)
+        return [it["equal"] for row in rows for it in row["bridges"]]
+
+    hub, prices = daemons("hub").start(), tmp_path / "prices"
+    prices.mkdir()
+    (prices / "tea").write_text("3")
+    with hub.connect() as owner:
+        owner.create_keyspace("files", "manual")
+    start_leaf(daemons("shop"), "--ticket", invite_leaf(hub, "shop", "read files"))
+    second = daemons("second").start("--seed", hub.address, "--dead-after", "1h")
+    with (
+        bridge_process(daemons, "--node", "hub", "files", str(prices)),
+        bridge_process(daemons, "--node", "second", "files", str(tmp_path / "second")),
+        bridge_process(daemons, "--node", "shop", "files", str(tmp_path / "copy"), "--receive-only"),
+    ):
+        wait_until(lambda: (tmp_path / "second/tea").exists() and equality() == [True])
+        second.kill()
+        (prices / "tea").write_text("4")
+        wait_until(lambda: (tmp_path / "copy/tea").read_text() == "4" and equality() == [True])
+
+
 def test_a_bridge_that_has_exited_is_listed_as_stopped(daemons: Daemons, tmp_path: Path) -> None:
     """The command, the metrics and the dashboard show it, although the leaf itself is current."""
 

@@ -109,6 +109,10 @@ def test_selections_include_the_leaves_with_the_grant(fleet: Fleet, shops: tuple
                 ("b", "no_responder", 0),
             ]
             assert [it.member for it in node.request_members("other", all=True)] == ["a", "b"]
+            assert node.request_members("other", all=True).ungranted == ["north", "south"]
+            assert "may not read the topic: north, south" in request(fleet.a, "other", "--all").stderr
+            with pytest.raises(NotFound, match="such as north"):
+                node.request_members("other", tags={"role": "shop"})
             with pytest.raises(NotAllowed, match="north lacks the grant: read --topics other"):
                 node.request_members("other", to="north")
         with north.connect() as node:

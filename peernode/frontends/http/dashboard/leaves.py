@@ -19,7 +19,7 @@ from ....bridge_reports import (
 from ....features.access.redaction import visible_leaf
 from ....features.leaves.listing import leaf_views
 from ....features.leaves.site_problems import expected_copies
-from ....features.leaves.summary import bridge_reports
+from ....features.leaves.summary import bridge_reports, reachable_reports
 from ....features.surveys import metered_names
 from ....limits import DASHBOARD_ROWS_MAX
 from ....text.leaves import Leaf, LeafBridge, leaf_remarks, leaf_state
@@ -42,7 +42,7 @@ async def leaves(api: Api, request: HttpRequest) -> HttpResponse:
     reports = list(bridge_reports(api)) if views and may_compare else []
     expected = [copy.keyspace for copy in expected_copies(api, reports)] if reports else []
     if not metered_names(api):
-        await _compare_subdirectories(api, request, views, reports)
+        await _compare_subdirectories(api, request, views, reachable_reports(api) if reports else [])
     views = sorted((visible_leaf(request.login, leaf) for leaf in views), key=_worst_first)
     matching = [leaf for leaf in views if leaf["user"].startswith(prefix) and _contains(leaf, search)]
     troubled = [leaf for leaf in matching if leaf["site_problems"]]
