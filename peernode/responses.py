@@ -186,8 +186,10 @@ class Health(TypedDict):
 
     healthy: bool
     reasons: list[str]
+    warnings: NotRequired[list[str]]
+    """The findings that end by themselves, as while a blob is arriving. They leave the node healthy."""
     is_awaited: NotRequired[bool]
-    """Present if all reasons end by themselves, as while a blob is arriving."""
+    """Present if there are warnings and no reasons."""
     may_fail: NotRequired[list[str]]
     """Descriptions of how many of which voters may fail. Present only if the cluster has a witness."""
     member_silent_ms: NotRequired[int]

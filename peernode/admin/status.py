@@ -22,7 +22,7 @@ from ..system.memory import resident_bytes
 from ..version import VERSION
 from .claims.methods import CLAIMS
 from .diagnostics.conditions import conditions_status
-from .diagnostics.health import health_findings
+from .diagnostics.health import all_findings
 from .diagnostics.witness_fault_tolerance import describe_fault_tolerance
 from .key_counts import user_key_count
 
@@ -134,10 +134,15 @@ def clock_view(api: Api) -> Clock:
 
 
 def health(api: Api, _: NoParams, respond: Responder[Health], sink: NotificationSink) -> None:
-    findings = list(health_findings(api))
-    reasons = [visible_finding(sink.login, finding)["text"] for finding in findings]
+    reasons, warnings = list[str](), list[str]()
+    for finding in all_findings(api):
+        (warnings if finding.get("is_awaited") else reasons).append(
+            visible_finding(sink.login, finding)["text"]
+        )
     response: Health = {"healthy": not reasons, "reasons": reasons}
-    if findings and all(finding.get("is_awaited") for finding in findings):
+    if warnings:
+        response["warnings"] = warnings
+    if warnings and not reasons:
         response["is_awaited"] = True
     if (silent_ms := CLAIMS.get(api).uplink_silent_ms()) is not None:
         response["member_silent_ms"] = silent_ms

@@ -13,14 +13,16 @@ def kind_of(finding: NodeFinding) -> FindingKind:
     """Return the part of one of this node's findings that any user may see in `reason_kinds`."""
     summary = finding["summary"]
     kind: FindingKind = {"check": finding["check"], "about": summary or finding["about"], "summary": summary}
-    if finding.get("is_awaited"):
-        kind["is_awaited"] = True
     return {**kind, "bridge": finding["bridge"]} if "bridge" in finding else kind
 
 
 def reported_findings(reasons: list[str], kinds: list[FindingKind]) -> list[NodeFinding]:
-    """Return the findings in a member's `figures`, without remedies. Raises `ValueError` if the lengths differ."""
+    """Return the problems in a member's `figures`, without remedies. Raises `ValueError` if the lengths differ.
+
+    Version 1.0 also reports the findings that end by themselves, which are left out.
+    """
     return [
         {**kind, "text": text, "mend": "", "level": "problem"}
         for text, kind in zip(reasons, kinds, strict=True)
+        if not kind.get("is_awaited")
     ]

@@ -163,7 +163,7 @@ def stopped_bridge_problems(api: Api) -> Iterator[NodeFinding]:
         if is_overdue or expected.has_failed(bridge):
             yield bridge_problem(bridge.command, HAS_STOPPED.format(why=why, loss=""))
         else:
-            yield {**bridge_problem(bridge.command, AWAITED), "is_awaited": True}
+            yield {**bridge_problem(bridge.command, AWAITED), "level": "warning", "is_awaited": True}
 
 
 def lost_commit_problems(api: Api) -> Iterator[NodeFinding]:

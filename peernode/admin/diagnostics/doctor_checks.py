@@ -42,7 +42,7 @@ from ...system.descriptors import sync_file
 from ...system.disk_usage import disk_usage
 from ..keyspace import voter_view
 from .advisories import advisory_findings, check_sites
-from .health import full_disk_finding, health_findings, slow_disk_finding
+from .health import all_findings, full_disk_finding, slow_disk_finding
 from .voter_availability import count_available_voters
 
 FSYNC_SAMPLES = 2
@@ -100,7 +100,7 @@ class ProbeRunner:
             for node in api.node.indirect_peers
         }
         report["concerns"][:0] = [
-            *health_findings(api),
+            *all_findings(api),
             *check_quorums(api),
             *check_placement(api),
             *check_replication(api),

@@ -98,8 +98,6 @@ class MemberMonitor:
         quoted, seen = list(self._quotes_of_copies()), set[tuple[str, str]]()
         for member in roster:
             for finding in findings.get(member["id"], ()):
-                if finding.get("is_awaited"):  # an ordinary reboot or download must raise no alarm
-                    continue
                 subject, text = (finding["check"], finding["about"]), finding["text"]
                 if "bridge" in finding:
                     if not any(finding["bridge"] == bridge and quote in text for bridge, quote in quoted):

@@ -3,9 +3,7 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Callable
 from contextlib import suppress
-from typing import TypeVar
 
 import click
 
@@ -19,18 +17,13 @@ from ..leaf_list import all_leaves
 from ..output import format_age, one_line, profile_text
 from .status_all import (
     collect_rows,
-    has_only_awaited_findings,
     key_count_text,
     note_omitted_leaves,
     show_health,
     show_status,
 )
 
-Report = TypeVar("Report")
-
 RECHECK_S = 0.25
-AWAITED_S = 3.0
-"""How long `health` waits for findings that end by themselves, so that an ordinary write raises no alarm."""
 CHECK_TIMEOUT_S = 21.0
 """The timeout of one `ok-to-stop` check, which may wait for silent members and `files` or `sql` commands."""
 
@@ -155,8 +148,7 @@ def health(context: Context, seen: bool, of_all: bool) -> int:
 
     The exit code is 0 if the node accepts writes, all members are healthy and have all their data, and no `files` or
     `sql` command on this node is stuck or has stopped. Otherwise it is 8. Leaves with lasting problems only cause a
-    warning. The command waits up to 3 s for a large value that is just arriving. Before you stop a node, use
-    `peernode ok-to-stop`.
+    warning, and so does a large value that is arriving. Before you stop a node, use `peernode ok-to-stop`.
 
     \b
     peernode health && echo fine
@@ -167,35 +159,24 @@ def health(context: Context, seen: bool, of_all: bool) -> int:
                 context.output.notice(f"acknowledged: {one_line(problem)}")
         if of_all:
             note_omitted_leaves(node, context.note, "health")
-            rows = settled_report(context, lambda: collect_rows(node), has_only_awaited_findings)
+            rows = collect_rows(node)
             show_health(context.output, rows)
             return 0 if all(row["healthy"] for row in rows) else 8
-        report, sites = settled_report(context, node.health, lambda health: "is_awaited" in health), ""
+        report = node.health()
         with suppress(PeernodeError):  # a leaf, or a member that cannot list its leaves yet
-            sites = site_warning(all_leaves(node, with_expected=True))
+            if sites := site_warning(all_leaves(node, with_expected=True)):
+                report["warnings"] = [*report.get("warnings", ()), sites]
     if context.output.is_json:
-        context.output.document({**report, "warnings": [sites]} if sites else report)
+        context.output.document(report)
     else:
         print("healthy" if report["healthy"] else "degraded")
         for reason in (*report["reasons"], *report.get("may_fail", ())):
             print(f"  {one_line(reason)}")
-        if sites:
-            print(f"  warning: {sites}")
+        for warning in report.get("warnings", ()):
+            print(f"  warning: {one_line(warning)}")
         if "member_silent_ms" in report:
             print(f"  this leaf last heard its member {format_age(report['member_silent_ms'])} ago")
     return 0 if report["healthy"] else 8
-
-
-def settled_report(
-    context: Context, ask: Callable[[], Report], is_awaited: Callable[[Report], bool]
-) -> Report:
-    """Ask for a report of health, and repeat that for up to `AWAITED_S` while all its findings end by themselves."""
-    deadline_s = time.monotonic() + AWAITED_S
-    while is_awaited(report := ask()) and time.monotonic() < deadline_s:
-        context.waits.say("data is arriving, or a command is starting")
-        with context.waits.waiting():
-            time.sleep(RECHECK_S)
-    return report
 
 
 @client_command("ok-to-stop")

@@ -24,7 +24,7 @@ def collect_rows(node: Client) -> list[Row]:
     for member, reply in collect_replies(node, "figures"):
         rows.append(row := row_of(member, reply and reply["figures"]))
         if reply and (kinds := reply.get("reason_kinds")) and all(kind.get("is_awaited") for kind in kinds):
-            row["is_awaited"] = True
+            row |= {"healthy": True, "reasons": [], "is_awaited": True}  # version 1.0 lists them as reasons
     return rows
 
 
@@ -45,12 +45,6 @@ def row_of(member: Member, metrics: MetricsReport | None) -> Row:
     reported = metrics or unknown | {"version": member["version"], "reasons": [missing_report_reason(member)]}
     identity = {"name": member["name"], "id": member["id"], "state": member["state"]}
     return {**identity, "healthy": not reported["reasons"], **reported}
-
-
-def has_only_awaited_findings(rows: list[Row]) -> bool:
-    """Return whether some members have findings, and all of these end by themselves."""
-    degraded = [row for row in rows if not row["healthy"]]
-    return bool(degraded) and all("is_awaited" in row for row in degraded)
 
 
 def show_status(output: Output, rows: list[Row]) -> None:

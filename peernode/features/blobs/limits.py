@@ -26,6 +26,8 @@ BLOB_RETRY_MAX_S = 5.0
 """The longest such delay, plus `BLOB_RETRY_MIN_S` for each other blob that waits, which bounds the total rate."""
 BLOB_STALLED_S = 3.0
 """A blob whose chunks no member has supplied for this long is reported as stuck."""
+BLOB_SILENT_S = 60.0
+"""Missing blobs are also reported as stuck if no chunk has arrived for this long, although no fetch has failed."""
 BLOB_HUB_WAIT_S = 120.0
 """How long a node leaves it to another member to fetch a blob from a metered one, without any progress."""
 BLOB_WAITS_MAX = 4096

@@ -29,7 +29,7 @@ from .context import BlobContext, BlobOwner, LinkSource
 from .disk import parse_list
 from .fetcher import Fetcher
 from .handoff import Handoff
-from .limits import BLOB_WAITS_MAX
+from .limits import BLOB_SILENT_S, BLOB_WAITS_MAX
 from .promises import Promises
 from .types import BlobError, BlobProgress, BlobState, unavailable
 from .uploads import Uploads
@@ -111,6 +111,10 @@ class BlobService:
         done = sum(blob.bytes_held for blob in incomplete)
         size = sum(min(blob.size, BLOB_BYTES_MAX) for blob in incomplete)
         error = next((blob.error for blob in incomplete if blob.error), "")
+        if incomplete and not error:  # a blob may be queued behind others that do advance
+            since_s = max(self._fetcher.progressed_s, min(blob.progressed_s for blob in incomplete))
+            is_stalled = trio.current_time() > since_s + BLOB_SILENT_S
+            error = f"nothing has arrived for {BLOB_SILENT_S:g} s" if is_stalled else ""
         return BlobProgress(
             sum(blobs.named_count for blobs in spaces), len(incomplete), done, size - done, error
         )

@@ -1,4 +1,4 @@
-"""A member that has just started is not healthy until its commands are back, but raises no alarm about them."""
+"""A member that has just started warns until its commands are back, but raises no alarm about them."""
 
 import pytest
 
@@ -26,19 +26,20 @@ def test_health_names_the_command_that_it_waits_for(daemons: Daemons):
     """The member is ready meanwhile, so a service manager goes on to start that command."""
     bridge = restart_without(node := daemons("a").start(), "keep")
     health = daemons.command("health")
-    assert health.returncode == 8 and "`sql keep /srv/0`: waiting for it" in health.stdout
+    assert health.returncode == 0 and "warning: `sql keep /srv/0`: waiting for it" in health.stdout
     with node.connect() as client:
         assert client.call("members.problems")[0]["site_problems"] == []
         client.call("bridge.state", bridge=bridge, has_started=True)
-        assert client.health()["healthy"]
+        assert "warnings" not in client.health()
 
 
 @pytest.mark.long
-def test_another_member_sees_the_wait_and_raises_no_alarm(daemons: Daemons):
+def test_another_member_raises_no_alarm(daemons: Daemons):
     """That holds also for more commands than `health` lists."""
     node, other = daemons.start("ab")
     restart_without(node, "files", BRIDGE_PROBLEMS_SHOWN_MAX + 1)
-    wait_until(lambda: "waiting for it" in daemons.command("health", "--all", "--node", "b").stdout)
+    wait_until(lambda: daemons.command("health", "--all", "--node", "b").returncode == 0)
+    assert "waiting for it" in daemons.command("health", "--node", "a").stdout
     with other.connect() as client:
         assert "file" not in str(client.call("members.problems"))
 

@@ -56,7 +56,7 @@ def test_a_member_that_has_just_started_reports_a_failure(daemons: Daemons):
         assert "it has stopped (no such program)" in str(client.health()["reasons"])
     node.terminate()
     with node.start(prefix=endless_grace).connect() as client:
-        (reason,) = client.health()["reasons"]
+        (reason,) = client.health()["warnings"]
         assert reason.startswith("`reply shop`: waiting for it")
         assert client.call("members.problems")[0]["site_problems"] == []
 

@@ -1,8 +1,6 @@
 """Tests transfers of blobs on disks that really fill up, and what the status commands say about them."""
 
 import os
-import subprocess
-import sys
 from contextlib import ExitStack, suppress
 
 import pytest
@@ -10,7 +8,6 @@ import pytest
 from peernode.client.blobs import Blobs
 from peernode.text.progress import ERASE_LINE
 from tests.e2e.bridges.running import NODES
-from tests.e2e.harness.daemons import environment
 from tests.e2e.harness.full_disk import small_disk
 from tests.e2e.harness.patched_daemon import patched
 from tests.soak.bulk_faults.machines import filled, three_machines
@@ -19,7 +16,7 @@ from tests.waiting import wait_until
 
 SEED = 5
 BLOB_BYTES = 512 << 10
-PATIENT_HEALTH = "from peernode.cli.commands import status\nstatus.AWAITED_S = 600"
+SILENCE = "from peernode.features.blobs import service\nservice.BLOB_SILENT_S = {}"
 GATED_FETCHES = """
 import os, trio
 from peernode.features.blobs.fetcher import Fetcher
@@ -119,27 +116,24 @@ def test_joining_node_shows_a_progress_bar(daemons, monkeypatch):
             wait_until(lambda: "fetching data" not in last_line() and client.sync_status()["in_sync"])
 
 
-@pytest.mark.parametrize("options", [(), ("--all",)], ids=["one", "all"])
-def test_health_waits_for_a_blob_that_is_arriving(daemons, tmp_path, options):
-    """It exits with 0 when the blob has arrived, and with 8 if the blob is still missing after its wait."""
+@pytest.mark.parametrize("is_stalled", [False, True], ids=["arriving", "stalled"])
+def test_a_missing_blob_is_a_fault_only_if_its_transfer_stalls(daemons, tmp_path, is_stalled):
+    """The socket and `health` agree, also on another member. `sync status` always says that data is missing."""
     gate = tmp_path / "gate"
+    patches = GATED_FETCHES.format(gate=gate) + SILENCE.format(0 if is_stalled else 1e9)
     first = daemons("first").start()
-    second = daemons("second").start("--seed", first.address, prefix=patched(GATED_FETCHES.format(gate=gate)))
-    command = ("health", "--node", "second", *options)
-    wait_until(lambda: daemons.command(*command).returncode == 0)
+    second = daemons("second").start("--seed", first.address, prefix=patched(patches))
+    commands = ("health", "--node", "second"), ("health", "--all", "--node", "first")
+    wait_until(lambda: not any(daemons.command(*it).returncode for it in commands))
     with first.connect() as writer, second.connect() as lacking:
         write_blob(writer, "video")
-        wait_until(lambda: lacking.health().get("is_awaited"))
-    late = daemons.command(*command)
-    assert (late.returncode, "still fetching 512.0 KiB" in late.stdout) == (8, True)
-
-    patient = (*patched(PATIENT_HEALTH), sys.executable, "-P", "-m", "peernode", *command)
-    with subprocess.Popen(
-        patient, env=environment(daemons.home), stderr=subprocess.PIPE, text=True
-    ) as health:
-        notice = health.stderr.readline()
+        wait_until(lambda: "512.0 KiB" in str(lacking.health()))
+        health = lacking.health()
+        assert (health["healthy"], "is_awaited" in health) == (not is_stalled, not is_stalled)
+        assert [daemons.command(*it).returncode for it in commands] == [8 * is_stalled] * 2
+        assert not lacking.sync_status()["in_sync"]
         gate.touch()
-    assert (health.returncode, "data is arriving" in notice) == (0, True)
+        wait_until(lambda: lacking.health() == {"healthy": True, "reasons": []})
 
 
 def test_one_fault_schedule(machines):

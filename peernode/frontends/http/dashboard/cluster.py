@@ -104,7 +104,7 @@ async def others(api: Api, request: HttpRequest) -> HttpResponse:
                 "id": report.id,
                 "name": name,
                 "links": report.links,
-                "problems": reasons,
+                "problems": [finding["text"] for finding in findings],
                 "age_ms": age_ms,
             }
             reports.append(row | bridge_fields(findings))
