@@ -90,9 +90,9 @@ def parse_saved(key: bytes, value: bytes) -> SavedVersion | None:
 
 
 def is_horizon(key: bytes, value: bytes) -> bool:
-    return (key.startswith(HORIZON_KEY) or key.endswith(b"/" + HORIZON_KEY)) and unpack_version(
-        value
-    ) is not None
+    """Return whether a key holds a bridge's horizon, or the mode of its directory, which a restore treats alike."""
+    is_own = key.startswith(HORIZON_KEY) or key.endswith(b"/" + HORIZON_KEY) or key == path_versions.MODE_KEY
+    return is_own and unpack_version(value) is not None
 
 
 def winning_value(key: bytes, values: list[bytes]) -> bytes | None:

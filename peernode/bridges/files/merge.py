@@ -13,20 +13,22 @@ from __future__ import annotations
 
 import errno
 import os
+import stat
 import time
 from collections.abc import Callable, Iterable
-from contextlib import closing
+from contextlib import closing, suppress
 from typing import assert_never
 
 from ...client import PeernodeError
+from ...text.pasted_input import NotUtf8Error, decode_utf8
 from ..version_store import VersionWrite
 from ..versions import ID_BYTES, ItemVersion, StoredVersions, nearest_ancestors
 from .disk.directory_io import MISSING_PATH_ERRNOS, SyncedDirectory, UnreadContent, UnsupportedPath
+from .disk.watcher import walk
 from .history.archive import Archive
 from .history.keeper import NO_ROOM_REASON, VersionKeeper
 from .history.timeline import Timeline
-from .ignore.incoming_rules import check_uncovers_nothing
-from .ignore.rules import IgnoreRules
+from .ignore.rules import IGNORE_FILE, IgnoreRules, read_ignore_file
 from .large.large_files import CHANGED_REASON, LargeFiles, TransferPending
 from .merge_cases import Backup, PathAction, PathFacts, choose_action, choose_backup
 from .merge_plan import MergePlan, prepared_writes
@@ -42,6 +44,7 @@ from .path_versions import (
     StatSignature,
     body_of,
     conflict_paths,
+    display_path,
     parents_of,
     resolve_siblings,
     summarized,
@@ -560,7 +563,7 @@ class PathMerger:
                 try:
                     body, summary = bodies[path], self._state_db.get(path).local
                     if files := links.get(path, []) + [path] * is_ignore_file(path):
-                        check_uncovers_nothing(self._directory.root, rules, self._state_db, path, body, files)
+                        self._check_uncovers_nothing(path, body, files, rules)
                     if not (
                         body.kind == ABSENT
                         and summary.kind == DIRECTORY
@@ -598,6 +601,34 @@ class PathMerger:
         self._directory.sync()
         self._state_db.update(done.items())
         return bool(done)
+
+    def _check_uncovers_nothing(
+        self, path: bytes, body: PathState, files: list[bytes], rules: IgnoreRules
+    ) -> None:
+        """Raise UnsupportedPath if writing `body` to `path` would uncover an unsent file, which may be a secret.
+
+        `files` are the ignore files that have the content of `path`: itself, or symbolic links to it.
+        """
+        root, content = self._directory.root, b""
+        if body.kind == LINK:
+            content = read_ignore_file(root, (b"./" + path).rpartition(b"/")[0] + b"/" + body.content)
+        else:
+            with suppress(NotUtf8Error):
+                content = decode_utf8(body.content).encode()
+        changed = IgnoreRules(root, preview=dict.fromkeys(files, content))
+        start = files[0].removesuffix(IGNORE_FILE) if len(files) == 1 else b""
+        for found, signature in walk(os.fsencode(root), changed, {}, start=start):
+            is_file = signature and not stat.S_ISDIR(signature[0])
+            if (
+                is_file
+                and signature != self._state_db.get(found).signature
+                and rules.is_excluded(found, False)
+            ):
+                rules.refused[path] = changed
+                raise UnsupportedPath(
+                    f"it was changed on another machine, but still hides {display_path(found)} on this one; "
+                    "move the hidden files away, or make the same change here to distribute them"
+                )
 
     def _revive_parents(self, paths: Iterable[bytes]) -> None:
         """Republish parent directories of `paths` that the cluster has deleted but that still exist locally."""

@@ -43,6 +43,7 @@ from .merge_plan import write_order
 from .path_versions import (
     ABSENT,
     DIRECTORY,
+    MODE_KEY,
     Distrust,
     PathRecord,
     StatSignature,
@@ -53,7 +54,7 @@ from .path_versions import (
 )
 from .reload.command import Reloader
 from .report import RecentChanges, local_change_fields, stall_problem
-from .root_mode import MODE_KEY, sync_root_mode
+from .root_mode import sync_root_mode
 from .safeguards.granted_subdirectories import GrantedSubdirectories
 from .safeguards.missing_files import is_ignore_file
 from .safeguards.mount_monitor import RESUME_FILE, VolumeMonitor

@@ -25,6 +25,8 @@ FILE = "file"
 LINK = "link"
 DIRECTORY = "folder"
 NAME_BYTES_MAX = 255
+MODE_KEY = b"/mode"
+"""The key that stores the mode of the directory itself. No path has this form."""
 PATH_BYTES_MAX = KEY_BYTES_MAX - 200
 """The maximum path length. The margin lets the names of conflict copies fit in a key too."""
 CONFLICT_SUFFIX = re.compile(rb"(\.conflict-[^./]+)+$")

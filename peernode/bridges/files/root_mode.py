@@ -14,12 +14,11 @@ from ..version_store import VersionWrite
 from ..versions import ID_BYTES, ItemVersion
 from .disk.read_only import real_mode
 from .large.large_format import file_version_store
-from .path_versions import DIRECTORY, PathState, body_of
+from .path_versions import DIRECTORY, MODE_KEY, PathState, body_of
 from .state_db import StateDb
 
-MODE_KEY = b"/mode"
-"""The key that stores the mode of the directory itself, unless that is `USUAL_MODE`. No path has this form."""
 USUAL_MODE = 0o755
+"""The mode that a directory is taken to have had before, and that is therefore not stored at first."""
 
 
 def sync_root_mode(bridge: Bridge, root: Path, state_db: StateDb, *, has_arrived: bool) -> None:

@@ -321,7 +321,6 @@ FAULTS = {
     "uninstalled private files": Fault(
         "no `files` for the keyspace private", uninstalled("private", "{root}/private")
     ),
-    "an uninstalled responder": Fault("no responder for the topic shop", uninstalled("reply", "shop")),
     **{
         f"the directory of {service} is {how}": Fault(LABELS[service], action)
         for service, name in (("shared", "shared"), ("private", "private"), ("sender", "till"))

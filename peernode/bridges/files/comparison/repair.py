@@ -11,8 +11,7 @@ from ...main_loop import invalid_error
 from ..history.replacer import Replacer
 from ..large.large_format import file_version_store
 from ..merge_plan import write_order
-from ..path_versions import display_path
-from ..root_mode import MODE_KEY
+from ..path_versions import MODE_KEY, display_path
 from .verify import current_body, difference, keys_of
 
 
