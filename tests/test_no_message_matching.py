@@ -19,6 +19,7 @@ EXCEPTIONS = {
     ("peernode/frontends/redis/lua/worker.py", "not enough memory"): "Lua has no error codes",
     ("peernode/bridges/sqlite_damage.py", "TREE_HEADING"): "SQLite's findings have no codes",
     ("peernode/bridges/sqlite_damage.py", "UNUSED_PAGE"): "SQLite's findings have no codes",
+    ("peernode/bridges/sqlite_damage.py", "MISSING_ROW"): "SQLite's findings have no codes",
     ("peernode/features/leaves/phrases.py", "MEMBER_TROUBLE"): "a leaf's report has problems only as text",
     (
         "peernode/features/leaves/phrases.py",

@@ -650,7 +650,7 @@ class DirectoryMirror:
             "changed_ms": state_db.changed_ms,
             "recent": list(self._recent.items),
             "is_emptied": self._root.is_emptied,
-            **self._databases.fields(failed),
+            **self._databases.fields(self._directory.databases_in_use & failed.keys()),
             "pending": len(pending),
             "bytes_done": bytes_done,
             "bytes_remaining": bytes_remaining,

@@ -8,7 +8,6 @@ from typing import Any
 
 from ....limits import REPORTED_NAMES_MAX
 from ...version_store import VersionStore
-from ..disk.live_databases import IN_USE_REASON
 from ..ignore.rules import IgnoreRules
 from ..path_versions import ABSENT, body_of, display_path, parents_of, resolve_siblings
 from ..state_db import StateDb, path_checksum
@@ -32,10 +31,10 @@ class DatabaseReport:
         """Take note that the cluster's version of `path` has changed."""
         self._changes.pop(path, None)
 
-    def fields(self, blocked: dict[bytes, str]) -> dict[str, Any]:
-        """Return the fields of the report. `blocked` has the reason for each path that could not be merged."""
-        in_use = sorted(display_path(path) for path, reason in blocked.items() if reason == IN_USE_REASON)
-        return {"databases": self._rules.databases.managed(), "databases_in_use": in_use[:REPORTED_NAMES_MAX]}
+    def fields(self, in_use: set[bytes]) -> dict[str, Any]:
+        """Return the fields of the report. `in_use` has the databases that could not be merged for that reason."""
+        names = [display_path(path) for path in sorted(in_use)[:REPORTED_NAMES_MAX]]
+        return {"databases": self._rules.databases.managed(), "databases_in_use": names}
 
     def checksum(self, stored_keys: set[bytes]) -> int:
         """Return `StateDb.checksum`, but with the cluster's versions of the skipped paths. Raises PeernodeError."""

@@ -76,6 +76,8 @@ class SyncedDirectory:
         self._node = node
         self.file_bytes_max = file_bytes_max
         self._large_contents: dict[bytes, tuple[StatSignature, LargeContent]] = {}
+        self.databases_in_use: set[bytes] = set()
+        """The paths that have failed their last `check_unused`."""
         self._unsynced: set[bytes] = set()
         self._synced_ahead: dict[bytes, tuple[StatSignature, PathState] | OSError] = {}
         """What `sync_ahead` has made durable at each path, or why it could not."""
@@ -196,12 +198,12 @@ class SyncedDirectory:
 
         An idle connection to a database with a rollback journal has no lock, but would keep using a replaced file.
         """
-        is_used = False
+        self.databases_in_use.discard(path)
         with suppress(OSError), self._open_parent(path) as (parent, name):
-            is_used = is_in_use(parent, name, counts_readers=is_replacing) or (
-                is_replacing and header_of(name, parent) == HEADER and is_open_for_writing(parent, name)
-            )
-        if is_used:
+            is_open = is_replacing and header_of(name, parent) == HEADER and is_open_for_writing(parent, name)
+            if is_open or is_in_use(parent, name, counts_readers=is_replacing):
+                self.databases_in_use.add(path)
+        if path in self.databases_in_use:
             raise UnsupportedPath(IN_USE_REASON)
 
     @contextmanager
