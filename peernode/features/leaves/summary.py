@@ -139,6 +139,7 @@ def summarize(api: Api, findings: list[NodeFinding]) -> Summary:
     Numbers in the texts of problems are replaced with `#`. Most of them change all the time, and each change would
     cause another report to be sent.
     """
+    findings = [finding for finding in findings if not finding.get("is_awaited")]
     troubled = {finding["bridge"] for finding in findings if "bridge" in finding}
     texts = (re.sub(r"(?<![\w./-])\d[\d.]*(?![\w/-])", "#", finding["text"]) for finding in findings)
     problems = [elide(text, PROBLEM_CHARS_MAX) for text in texts]

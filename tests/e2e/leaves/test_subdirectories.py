@@ -78,6 +78,8 @@ def test_a_leaf_follows_its_subdirectory_with_one_grant(fleet: Fleet, tmp_path: 
     write(own, {"again": b"4"})
     for path in set(own.iterdir()) - {own / "again"}:
         path.rename(tmp_path / path.name)
+    fleet.wait_for(lambda: sorted(contents(shop)) == [".peernodeignore", "again", "local"])
+    (shop / ".peernodeignore").unlink()  # the shop agrees to uncover its file
     fleet.wait_for(lambda: sorted(contents(shop)) == ["again", "local"])
 
 
