@@ -20,8 +20,8 @@ REPORTED = {
     "redefined_in_a_filter": "CREATE INDEX sale_some ON sale (item) WHERE lower(item) GLOB 'item*' OR id > 0 "
     "AND lower(item) GLOB 'iTEM*'",
     "redefined_in_a_column": "ALTER TABLE sale ADD COLUMN low AS (lower(item)); CREATE INDEX sale_low ON sale (low)",
-    "indexed_default": "ALTER TABLE sale ADD vat REAL DEFAULT 1; ALTER TABLE sale ADD code TEXT DEFAULT 7;"
-    "CREATE INDEX sale_vat ON sale (vat, code)",
+    "indexed_default": "ALTER TABLE sale ADD tip REAL DEFAULT 1; ALTER TABLE sale ADD code TEXT DEFAULT 7;"
+    "CREATE INDEX sale_tip ON sale (tip, code)",
 }
 """Migrations of a sound database after which some or all versions of SQLite have findings."""
 UNSUPPORTED = {
