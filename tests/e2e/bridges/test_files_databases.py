@@ -150,6 +150,7 @@ def test_a_database_in_use_is_not_sent_until_it_is_closed(bridges):
         application.execute("INSERT INTO item VALUES ('second')")
         wait_for_use(pair, ["app.db"], [])
         assert "`peernode sql keep`" in bridges.command("files", "status").stdout
+        assert [it["path"] for it in pair.status()[0]["left_out"]] == ["app.db"]
         assert rows(two, ITEMS) == [("first",)]
         round_trip(pair.one, pair.two, "read")
         application.execute("INSERT INTO item VALUES ('third')")

@@ -123,9 +123,12 @@ def test_a_server_that_is_down_does_not_prevent_equal(daemons: Daemons, tmp_path
         bridge_process(daemons, "--node", "shop", "files", str(tmp_path / "copy"), "--receive-only"),
     ):
         wait_until(lambda: (tmp_path / "second/tea").exists() and equality() == [True])
-        second.kill()
-        (prices / "tea").write_text("4")
-        wait_until(lambda: (tmp_path / "copy/tea").read_text() == "4" and equality() == [True])
+        second.process.send_signal(signal.SIGSTOP)  # a machine without power refuses no connection either
+        try:
+            (prices / "tea").write_text("4")
+            wait_until(lambda: (tmp_path / "copy/tea").read_text() == "4" and equality() == [True])
+        finally:
+            second.kill()
 
 
 def test_a_bridge_that_has_exited_is_listed_as_stopped(daemons: Daemons, tmp_path: Path) -> None:
