@@ -47,7 +47,6 @@ LENGTH_EXCEPTIONS = {
     "peernode/bridges/files/merge.py": "`PathMerger` reconciles a path with its versions in the keyspace",
     "peernode/bridges/files/mirror.py": "`DirectoryMirror` decides when each path is examined and merged",
     "peernode/bridges/sql_keep/failover/roles.py": "`SqliteFailover` switches a file between standby and writer",
-    "peernode/bridges/sql_keep/copies/standby.py": "`LocalCopy` updates a file without losing its data",
     "protocol/membership/membership.py": "`Membership` applies every event that can change a member's state",
     "protocol/replica/digests.py": "`StoreDigests` keeps the digests equal to the rows of the store",
     "protocol/replica/replica.py": "`Replica` stages every write and merge, and keeps their invariants",

@@ -175,8 +175,7 @@ class FirstSync(Component):
     def complete(self, turn: Turn, *, has_deferred: bool) -> bool:
         """Complete the first sync as soon as the rows that a finished session has staged are durable.
 
-        `has_deferred` means that entries with future timestamps were skipped. They may only appear to be in the
-        future because the clock offset has not been measured yet, and then arrive in another session. Such a
+        `has_deferred` means that entries were skipped, which may arrive in another session. Such a
         session is therefore accepted only after `wait_until_s`. Return whether this call has accepted one.
         """
         if self._has_synced_this_run or self._awaited_commit.is_pending:

@@ -8,7 +8,7 @@ import pytest
 
 from peernode.bridges.sql_keep.passive import spool
 from peernode.bridges.sql_keep.sender import previous_version
-from peernode.bridges.sql_keep.sender.file_comparison import describe_lost_rows
+from peernode.bridges.sql_keep.shared.file_comparison import describe_lost_rows
 from peernode.bridges.sql_keep.shared.sender_state import write_sidecar
 
 from .conftest import on_member_and_leaf

@@ -17,7 +17,7 @@ from peernode.protocol.limits import (
 from peernode.protocol.replica.entry import WireEntry, from_rows, version_text
 from peernode.protocol.replica.messages import Batch
 from peernode.protocol.replica.seq_ranges import Coverage
-from peernode.protocol.types import Instant, NodeId
+from peernode.protocol.types import NodeId
 
 from ...sim.cluster.fakes import Disk
 from ..fixtures.histories import ORIGINS, histories

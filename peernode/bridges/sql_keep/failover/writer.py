@@ -294,7 +294,8 @@ class PageShipper:
     @contextmanager
     def _uploaded(self, listener: ProgressListener) -> Iterator[BaseImage]:
         """Upload an image of the file, and yield its record once a majority of the voters have it."""
-        reader, blobs, old = self._reader, self._page_store.blobs(), self._page_store.base(self.head)
+        reader = self._reader
+        blobs, old = self._page_store.blobs(), self._page_store.base(self.head)
         with uploaded_image(
             reader.checksums, reader.page_bytes, self._file.read, blobs, old, listener
         ) as base:

@@ -17,7 +17,7 @@ from ..passive.forced_pause import holding_checkpoints
 from ..passive.obstacles import NoSnapshot, Obstacle
 from ..passive.probes import generation_of, opened
 from ..passive.reader import RETRY_S, PassiveFile
-from ..sender.file_comparison import has_all_rows
+from ..shared.file_comparison import has_all_rows
 from ..shared.page_checksums import READ_ONLY_MODE, FileHead, PageReader, flags_of
 from ..shared.page_collections import PageSet
 from ..shared.tamper_detection import FileTampered
@@ -38,7 +38,9 @@ class WriterFile:
     """
 
     def __init__(self, bridge: Bridge, local: LocalCopy, published: Callable[[], FileHead | None]) -> None:
-        self._bridge, self._local, self._published = bridge, local, published
+        self._bridge = bridge
+        self._local = local
+        self._published = published
         standby = local.file
         self.reader = reader = PassiveFile(standby.path)
         reader.checksums, reader.first_page = standby.checksums, standby.first_page

@@ -24,11 +24,11 @@ from ...replica_freshness import awaiting_member, is_behind, sync_status_of
 from ..passive.file_mark import FileMark
 from ..passive.reader import PassiveFile
 from ..passive.spool import Spool
+from ..shared.file_comparison import describe_lost_rows, has_all_rows
 from ..shared.page_checksums import AUTO_VACUUM_OFFSET, FileHead, header_word
 from ..shared.sender_state import SenderFiles, SenderState, Worth
 from ..shared.sent_format import FENCE_CEILING, FENCE_LIMIT, IMAGE_PREFIX, TERM_SHIFT
 from ..shared.sent_store import Edition, SentStore
-from .file_comparison import describe_lost_rows, has_all_rows
 from .previous_version import PreviousVersion
 from .stored_versions import StoredVersions, unless_full
 

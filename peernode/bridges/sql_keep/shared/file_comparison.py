@@ -1,4 +1,4 @@
-"""Compares the rows of a sender's file with those of the cluster's version, which that file is about to replace."""
+"""Compares the rows of a database file with those of the cluster's version, which that file is about to replace."""
 
 from __future__ import annotations
 
