@@ -18,9 +18,9 @@ from typing import Protocol
 
 import msgspec
 
-from ..clock import HybridClock
 from ..core.rows import Entry, RecordRow
 from ..core.turn import Turn
+from ..hybrid_clock import HybridClock
 from ..types import FullKey
 from .entry import outranks
 from .store import CorruptRow, Origin, Store
@@ -49,7 +49,7 @@ class DamagedRows:
         self._replica = replica
         self._store = store
         self._clock = clock
-        self._last_hlc = clock.last
+        self._last_hlc = clock.highest
         self._found_hlcs: dict[FullKey, int] = {}
         """For each corrupt row, the clock's last timestamp at the time when it was found."""
         self.parked: dict[FullKey, Entry] = {}
@@ -58,7 +58,7 @@ class DamagedRows:
 
     def note_found(self) -> None:
         """Date the rows that reads have found corrupt. Call this before a merge advances the clock."""
-        self._last_hlc = self._clock.last
+        self._last_hlc = self._clock.highest
         if self._store.corrupt_keys or self._found_hlcs:
             self._found_hlcs = {
                 full_key: self._found_hlcs.get(full_key, self._last_hlc)

@@ -27,7 +27,7 @@ from peernode.bridges.files import merge
 from peernode.bridges.files.disk.directory_io import SyncedDirectory
 from peernode.bridges.files.history.archive import Archive, read_archive
 from peernode.bridges.files.history.recovery import content_of
-from peernode.bridges.files.ignore.rules import TEMP_PREFIX
+from peernode.bridges.files.ignore.rules import TEMP_PREFIX, IgnoreRules
 from peernode.bridges.files.path_versions import body_of
 from peernode.bridges.files.safeguards import power_loss
 from peernode.bridges.files.safeguards.old_deletes import DirectoryStore
@@ -156,7 +156,7 @@ class Machine:
         paths, self._touched, self.replica.changed = sorted(self.pending), set(), set()
         timestamps, before = {path: self._directory.signature(path) for path in paths}, self.files
         try:
-            self._merger.merge(timestamps, lambda *_: False, lambda: None)
+            self._merger.merge(timestamps, IgnoreRules(self.root), lambda: None)
             has_crashed = False
         except Crash:
             has_crashed = True
