@@ -13,22 +13,19 @@ from __future__ import annotations
 
 import errno
 import os
-import stat
 import time
 from collections.abc import Callable, Iterable
-from contextlib import closing, suppress
+from contextlib import closing
 from typing import assert_never
 
 from ...client import PeernodeError
-from ...text.pasted_input import NotUtf8Error, decode_utf8
 from ..version_store import VersionWrite
 from ..versions import ID_BYTES, ItemVersion, StoredVersions, nearest_ancestors
 from .disk.directory_io import MISSING_PATH_ERRNOS, SyncedDirectory, UnreadContent, UnsupportedPath
-from .disk.watcher import walk
 from .history.archive import Archive
 from .history.keeper import NO_ROOM_REASON, VersionKeeper
 from .history.timeline import Timeline
-from .ignore.rules import IGNORE_FILE, IgnoreRules, read_ignore_file
+from .ignore.rules import IgnoreRules
 from .large.large_files import CHANGED_REASON, LargeFiles, TransferPending
 from .merge_cases import Backup, PathAction, PathFacts, choose_action, choose_backup
 from .merge_plan import MergePlan, prepared_writes
@@ -53,6 +50,7 @@ from .path_versions import (
 from .safeguards.missing_files import is_ignore_file
 from .safeguards.old_deletes import DirectoryStore
 from .safeguards.saved_copies import SavedFiles
+from .safeguards.uncovered_files import rules_after, uncovered_files
 from .state_db import StateDb
 
 PREEXISTING_MS = 0
@@ -609,21 +607,9 @@ class PathMerger:
 
         `files` are the ignore files that have the content of `path`: itself, or symbolic links to it.
         """
-        root, content = self._directory.root, b""
-        if body.kind == LINK:
-            content = read_ignore_file(root, (b"./" + path).rpartition(b"/")[0] + b"/" + body.content)
-        else:
-            with suppress(NotUtf8Error):
-                content = decode_utf8(body.content).encode()
-        changed = IgnoreRules(root, preview=dict.fromkeys(files, content))
-        start = files[0].removesuffix(IGNORE_FILE) if len(files) == 1 else b""
-        for found, signature in walk(os.fsencode(root), changed, {}, start=start):
-            is_file = signature and not stat.S_ISDIR(signature[0])
-            if (
-                is_file
-                and signature != self._state_db.get(found).signature
-                and rules.is_excluded(found, False)
-            ):
+        changed = rules_after(self._directory.root, path, body, files)
+        for found, signature in uncovered_files(self._directory.root, rules, changed, files):
+            if signature != self._state_db.get(found).signature:
                 rules.refused[path] = changed
                 raise UnsupportedPath(
                     f"it was changed on another machine, but still hides {display_path(found)} on this one; "

@@ -44,7 +44,7 @@ UNCOVERING_CHANGES = {
 
 @pytest.mark.parametrize("change", UNCOVERING_CHANGES)
 def test_another_machine_cannot_uncover_a_file(bridges, change):
-    """The machine keeps its rules until someone there repeats the change. New patterns apply meanwhile."""
+    """The machine keeps its rules until someone there repeats the change. A repair does not count as that."""
     pair = DirectoryPair(bridges, {"app/a": "a", "rules": ".env\n", ".peernodeignore": ".env\n"})
     if change == "target of a link":
         subprocess.run("ln -sf rules .peernodeignore", shell=True, cwd=pair.one, check=True)
@@ -54,6 +54,11 @@ def test_another_machine_cannot_uncover_a_file(bridges, change):
     pair.bridge.wait_for_output("still hides app/.env")
     write(pair.two, {"tls.key": "secret"} if "*.key" in UNCOVERING_CHANGES[change] else {})
     round_trip(pair.one, pair.two, "refused")
+    repaired = bridges.command(
+        "files", "verify", pair.two, "--repair", "--keyspace", bridges.keyspace, node="n2"
+    )
+    assert "it hides app/.env" in repaired.stdout + repaired.stderr
+    round_trip(pair.one, pair.two, "not repaired")
     assert not any(pair.node.get(it, keyspace=bridges.keyspace) for it in ("app/.env", "tls.key"))
     pair.shell(f"cd sites; {UNCOVERING_CHANGES[change]}")
     await_text(pair.one / "app/.env", "secret")

@@ -175,6 +175,17 @@ def test_the_application_can_change_the_page_size(bridges):
     wait_until(lambda: dump(two) == dump(one), TIMEOUT_S)
     write(one, "INSERT INTO t VALUES ('third')")
     wait_for_values(two, "first", "second", "third")
+    assert saved(bridges.directory) == []
+
+
+def test_a_writer_that_has_handed_over_refuses_other_programs(bridges):
+    """A cron job may write to the file after the command has ended."""
+    one, _, writer, standby = start_pair(bridges, run=SLEEPER)
+    wait_until(lambda: "n2" in statuses(bridges), TIMEOUT_S)
+    assert writer.stop() == 0
+    standby.wait_for_output("n2 writes")
+    with pytest.raises(sqlite3.OperationalError, match="readonly"):
+        write(one, "INSERT INTO t VALUES ('unsent')")
 
 
 def test_the_guide_backs_up_a_standby_and_restores_on_the_writer(bridges):

@@ -11,8 +11,11 @@ from ...cluster_clock import ClusterClock
 from ..comparison.verify import read_fully
 from ..disk.directory_io import SyncedDirectory, UnsupportedPath
 from ..disk.staged_file import StagedFile
+from ..ignore.rules import IgnoreRules
 from ..large.large_format import read_chunks
-from ..path_versions import ABSENT, PathState
+from ..path_versions import ABSENT, PathState, display_path
+from ..safeguards.missing_files import is_ignore_file
+from ..safeguards.uncovered_files import rules_after, uncovered_files
 from .archive import Archive, KeptVersion
 
 SEGMENT_BYTES = 8192
@@ -37,6 +40,7 @@ class Replacer:
         is_undo: bool,
     ) -> None:
         self.directory = directory
+        self._rules = IgnoreRules(directory.root, preview={b"": b""})  # an invalid line may need the repair
         self._archive = archive
         self._node = node
         self._bar = bar
@@ -56,6 +60,7 @@ class Replacer:
 
     def replace(self, path: bytes, current: PathState, body: PathState, chunks: Iterable[bytes] = ()) -> None:
         """Make `path`, which `read` has found to be `current`, match `body`. `chunks` is a large file's content."""
+        self._check_uncovers_nothing(path, body)
         with ExitStack() as held:
             staged = None
             if body.large_content:
@@ -65,6 +70,16 @@ class Replacer:
             if self._archive.age_s and current.kind != ABSENT and not current.has_same_content(body):
                 self._keep(path, current, is_deleted=body.kind == ABSENT)
             self.directory.write(path, body, current.summary, staged)
+
+    def _check_uncovers_nothing(self, path: bytes, body: PathState) -> None:
+        """Raise UnsupportedPath if the change would let the bridge send a file that an ignore file hides now."""
+        root, rules = self.directory.root, self._rules
+        if files := rules.links().get(path, []) + [path] * is_ignore_file(path):
+            rules.refresh([path])
+            for found, _ in uncovered_files(root, rules, rules_after(root, path, body, files), files):
+                raise UnsupportedPath(
+                    f"it hides {display_path(found)}; move the hidden files away, or edit it to distribute them"
+                )
 
     def _keep(self, path: bytes, current: PathState, *, is_deleted: bool) -> None:
         summary, archive = current.summary, self._archive

@@ -354,9 +354,7 @@ class LocalCopy:
         file = self.file
         has_lost_commits = ancestor is None and self._has_unreplicated_commits(head)
         if file.first_page and file.page_bytes != head.page_bytes:
-            moved = self._discard_for_page_size(
-                head, is_received=self._page_store.has_sender and ancestor is not None
-            )
+            moved = self._discard_for_page_size(head, is_received=ancestor is not None)
             if moved and has_lost_commits:
                 self.on_lost_commits(moved)
             ancestor = None

@@ -377,7 +377,7 @@ class SqliteFailover:
                         hands_over = self._run_writer(lease, watchdog, child)
                         self._reserve_if_stopping()
                         self._stop_command(process_tree, child, lease, watchdog)
-                    is_final = bool(self._command) or (hands_over and self._seal())
+                    is_final = self._seal() if hands_over else bool(self._command)
                     self._publish_last_commits(lease, watchdog)
                     if is_final and self._shipper is not None and self._shipper.is_current:
                         self._shipper.reserve(False)
@@ -444,7 +444,8 @@ class SqliteFailover:
         file, self._writing = self._writing, None
         if not self._local.is_source or self._is_ending:
             return
-        self._has_lost_lease, self._has_handed_over = True, not self._command
+        self._has_lost_lease = True
+        self._has_handed_over |= not self._command
         if file is None:
             self._file.set_read_only()
             return
@@ -485,7 +486,7 @@ class SqliteFailover:
     def _run_writer(
         self, lease: Lease, watchdog: CommandWatchdog, child: subprocess.Popen[bytes] | None
     ) -> bool:
-        """Publish the application's commits until the term should end. Return whether to hand the role over."""
+        """Publish the application's commits until the term should end. Return whether to seal the file."""
         runs = f"; {self._command[0]} runs on this machine" if self._command else ""
         state = f"{self._bridge.name} writes {self._name} (fencing token {lease.fence}){runs}"
         self._bridge.log_state(state)
@@ -503,11 +504,11 @@ class SqliteFailover:
             if code is not None:
                 self._exit_code = shell_exit_code(code)
                 self._bridge.log(f"{self._command[0]} exited with code {self._exit_code}")
-                return True
+                break
             is_daemon_stopping = self._bridge.state.is_daemon_stopping
             is_reserved = self._reserve_if_stopping()
             if is_daemon_stopping and self._begin_handover():
-                return True
+                return not self._command or self._has_standby()
             if self._publish(lease, may_maintain):
                 self._bridge.log_state(state)
                 self._bridge.state.delay_stop("" if is_reserved else self._stop_warning)
