@@ -18,7 +18,7 @@ from ..mutation import Seeded, after_init, caught_by, during, mutants_of, noop, 
 from . import backup_scripts as scripts
 from .backups import run_with_backups
 
-FIXED_RUNS = 4
+FIXED_RUNS = 10
 
 
 def test_backups_are_snapshots_and_most_are_whole() -> None:

@@ -11,7 +11,7 @@ from types import SimpleNamespace
 import pytest
 
 from peernode.bridges import file_times
-from peernode.bridges.sql_keep.passive import probes, reader, recent_pages, wal_reader
+from peernode.bridges.sql_keep.passive import reader, recent_pages, wal_reader
 from peernode.bridges.sql_keep.passive.file_scan import FileScan
 from peernode.bridges.sql_keep.passive.obstacles import NoSnapshot, Obstacle
 from peernode.bridges.sql_keep.passive.open_database import OpenDatabase
@@ -83,7 +83,7 @@ def exclusive_lock(scene):
 @scripted(f"PRAGMA locking_mode=EXCLUSIVE; {SALE}")
 def writes_within_one_tick(scene):
     """Neither the timestamps nor the header show the second commit."""
-    scene.patch.setattr(probes, "time", SimpleNamespace(time_ns=lambda: 7))
+    scene.patch.setattr(file_times, "time", SimpleNamespace(time_ns=lambda: 7))
     wrap(scene.patch, Stamp, "of", lambda of, file: of(file)._replace(mtime_ns=7, ctime_ns=7, size=1 << 20))
     scene.within_scan(transaction("UPDATE sale SET cents = cents + 1 WHERE id IN (1, 1400)"))
     assert scene.glance() == Obstacle.BUSY, "committed: a file was read right after a write"
