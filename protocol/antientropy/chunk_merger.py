@@ -93,13 +93,14 @@ class ChunkMerger:
         session.has_omitted |= chunk.has_omitted
         session.has_deferred |= session.has_omitted
         self._half_syncs.on_chunk(session, chunk, [row for row in turn.rows[staged:] if type(row) is Entry])
-        session.lost_keys = chunk.lost_keys or session.lost_keys
+        if chunk.lost_keys:
+            session.lost_keys, session.lost_versions = chunk.lost_keys, chunk.lost_versions
         if session.manifest is not None:
             session.manifest.add_parts(chunk.manifest_parts)
         if chunk.last and not session.refetch_above:
             self._first_sync.on_last_chunk(session.link, has_omitted=session.has_omitted)
         if chunk.last and not session.has_omitted:
-            self._replica.lost_keys.on_session_end(turn, session.lost_keys)
+            self._replica.lost_keys.on_session_end(turn, session.lost_keys, session.lost_versions)
             self._record_stale_session(turn, session)
         if chunk.last and session.has_omitted:
             self._end_partial_session(turn, session)

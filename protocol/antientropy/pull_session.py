@@ -17,7 +17,16 @@ from ..core.turn import Turn
 from ..errors import CloseReason, ProtocolViolation
 from ..limits import CHECKPOINTS_ADVERTISED_MAX, HELD_BOUNDS_MAX, SYNC_SESSIONS_MAX, SYNC_STAGED_MAX
 from ..replica.manifest import Manifest
-from ..replica.messages import Chunk, ChunkRequest, Floor, Pull, ResumeVector, as_truncated_heads, as_vector
+from ..replica.messages import (
+    Chunk,
+    ChunkRequest,
+    Floor,
+    Pull,
+    ResumeVector,
+    RowVersion,
+    as_truncated_heads,
+    as_vector,
+)
 from ..replica.replica import Replica
 from ..replica.retractions import Fingerprint
 from ..replica.store import Origin, Store
@@ -206,6 +215,7 @@ class PullSession(msgspec.Struct):
     source: Completeness = Completeness.CURRENT
     """The state of the sender's store when the session began, if that awaited its own first sync."""
     lost_keys: tuple[FullKey, ...] = ()
+    lost_versions: tuple[RowVersion | None, ...] = ()
     floors: tuple[Floor, ...] = ()
     is_repair: bool = False
     position: Head | None = None

@@ -1,7 +1,10 @@
 """Remembers the keys that a store could not copy, because their rows are corrupt at the member that it synced from.
 
 Without them, the copy would report these keys as absent. They are treated like corrupt rows of the store itself: a
-read fails, and a listing names them, until any version of the key arrives or an operator accepts the loss.
+read fails, and a listing names them, until the key arrives or an operator accepts the loss.
+
+The sender also names the version of each corrupt row, if it can. An entry that ranks lower is *outdated*: it stays
+stored, but its key counts as lost. That version is unverified, so it is ignored once the version vector covers it.
 """
 
 from __future__ import annotations
@@ -10,24 +13,31 @@ from collections.abc import Callable, Sequence
 
 import msgspec
 
-from ..core.rows import MetaRow
+from ..core.rows import Entry, MetaRow
 from ..core.turn import Turn
 from ..errors import RequestError
 from ..limits import LOST_KEYS_MAX
-from ..types import FullKey
-from .store import Store
+from ..types import FullKey, NodeId
+from ..wire.fields import COUNTER_MAX
+from .messages import RowVersion
+from .store import CorruptRow, Origin, Store
 from .vanished_rows import VanishedRows
 
 LOST_KEYS_META_KEY = "lost_keys"
+LOST_VERSIONS_META_KEY = "lost_versions"
 
 
 class LostKeys:
-    """The keys that exist in the cluster, but of which this store has no entry.
+    """The keys that exist in the cluster, but of which this store has no entry, or an outdated one.
 
     `is_stored` looks a key up on the disk. A staged row does not count: no scan finds it, and its commit may fail.
+    `head_of` returns the durable head of an origin.
     """
 
-    def __init__(self, store: Store, is_stored: Callable[[FullKey], bool]) -> None:
+    def __init__(
+        self, store: Store, is_stored: Callable[[FullKey], bool], head_of: Callable[[Origin], int]
+    ) -> None:
+        self._disk, self._head_of = store, head_of
         stored, self._is_stored = store.get_meta(LOST_KEYS_META_KEY), is_stored
         keys, has_more = (
             msgspec.msgpack.decode(stored, type=tuple[set[FullKey], bool]) if stored else ((), False)
@@ -35,6 +45,11 @@ class LostKeys:
         self.keys: set[FullKey] = set(keys)
         self.has_more = has_more
         """Whether more keys are lost than can be named. `keys` then keeps those that have arrived since, too."""
+        stored = store.get_meta(LOST_VERSIONS_META_KEY)
+        self._versions = (
+            dict(msgspec.msgpack.decode(stored, type=list[tuple[FullKey, RowVersion]])) if stored else {}
+        )
+        """The version of the corrupt row, for those of `keys` whose sender knew it."""
         self.vanished_rows = VanishedRows(store)
         self._is_last_sender_intact = False
         self.acknowledged: set[FullKey] = set()
@@ -47,6 +62,25 @@ class LostKeys:
             if self.has_more or full_key in self.keys
             else None
         )
+
+    def outdated_error(self, entry: Entry) -> RequestError | None:
+        """Return an error if a later write of the entry's key is lost."""
+        version = self._versions.get((entry.keyspace, entry.key))
+        return (
+            self.error_for((entry.keyspace, entry.key))
+            if version and self._precedes(entry, version)
+            else None
+        )
+
+    def version_to_send(self, full_key: FullKey) -> RowVersion | None:
+        """Return the latest known version of a key that is lost, or whose row is corrupt."""
+        known = [self._versions.get(full_key)]
+        if full_key in self._disk.corrupt_keys and (version := self._disk.version_of(*full_key)):
+            hlc, node, lineage, seq = version
+            known.append(
+                (min(max(hlc or 0, 0), COUNTER_MAX), node, lineage, seq)
+            )  # any column may be damaged
+        return max(filter(None, known), default=None)
 
     @property
     def listing_error(self) -> RequestError | None:
@@ -62,13 +96,18 @@ class LostKeys:
             and key.startswith(prefix)
             and (after is None or key > after)
             and (last is None or key <= last)
-            and not self._is_stored((keyspace, key))
+            and not self._has_arrived((keyspace, key))
         ]
 
-    def on_session_end(self, turn: Turn, reported: Sequence[FullKey]) -> None:
-        """Add the keys that the sender of a sync session could not send."""
+    def on_session_end(
+        self, turn: Turn, reported: Sequence[FullKey], versions: Sequence[RowVersion | None] = ()
+    ) -> None:
+        """Add the keys that the sender of a sync session could not send, and the versions of their rows."""
         if not (reported or self.keys):
             return
+        for full_key, version in zip(reported, versions, strict=False):
+            if version is not None:
+                self._versions[full_key] = max(version, self._versions.get(full_key, version))
         keys = self._still_lost(self.keys.union(reported))
         is_cut_short = len(reported) >= LOST_KEYS_MAX or len(keys) > LOST_KEYS_MAX
         self._is_last_sender_intact = not reported
@@ -93,12 +132,29 @@ class LostKeys:
             self._store(turn, set(), has_more=False)
 
     def _still_lost(self, keys: set[FullKey]) -> set[FullKey]:
-        return {full_key for full_key in keys - self.acknowledged if not self._is_stored(full_key)}
+        return {full_key for full_key in keys - self.acknowledged if not self._has_arrived(full_key)}
+
+    def _has_arrived(self, full_key: FullKey) -> bool:
+        """Return whether the disk has a row for a key that is not known to be outdated."""
+        try:
+            entry = self._disk.get(*full_key) if full_key in self._versions else None
+        except CorruptRow:
+            return True
+        return not self._precedes(entry, self._versions[full_key]) if entry else self._is_stored(full_key)
+
+    def _precedes(self, entry: Entry, version: RowVersion) -> bool:
+        hlc, node, lineage, seq = version
+        origin = NodeId(node), lineage
+        is_held = (entry.origin, entry.seq) == (origin, seq) or self._head_of(origin) >= seq
+        return not is_held and entry.rank < (hlc, False, *version)
 
     def _store(self, turn: Turn, keys: set[FullKey], has_more: bool) -> None:
         named = sorted(keys)[:LOST_KEYS_MAX]
         self.keys, self.has_more = set(named), has_more
         turn.stage(MetaRow(LOST_KEYS_META_KEY, msgspec.msgpack.encode((named, has_more))))
+        if self._versions:
+            self._versions = {key: self._versions[key] for key in named if key in self._versions}
+            turn.stage(MetaRow(LOST_VERSIONS_META_KEY, msgspec.msgpack.encode(list(self._versions.items()))))
 
 
 def lost_error(subject: str) -> RequestError:

@@ -68,6 +68,8 @@ class CutScan:
                 try:
                     entry = self._store.get(*full_key)
                     is_damaged = entry is None and self._replica.absence_error(full_key) is not None
+                    if entry is not None and self._replica.lost_keys.outdated_error(entry):
+                        entry, is_damaged = None, True
                 except CorruptRow:
                     entry, is_damaged = None, True
                 self._skip(full_key, entry)
@@ -91,7 +93,9 @@ class CutScan:
     def _read_stored(self, keyspace: int, time_ms: int) -> list[CutItem]:
         page = read_page(self._store, keyspace, self._prefix, self._after, SCAN_ITEMS_MAX, time_ms)
         lost = self._replica.lost_keys.between(keyspace, self._prefix, self._after, page.next)
-        values = dict.fromkeys([*page.corrupt, *lost]) | {entry.key: entry.value for entry in page.items}
+        values = dict.fromkeys([*page.corrupt, *lost]) | {
+            entry.key: entry.value for entry in page.items if entry.key not in lost
+        }
         self._after = page.next
         if page.next is None:
             self._keyspaces.remove(keyspace)

@@ -9,6 +9,7 @@ import pytest
 from peernode.protocol.antientropy.reconcile import Reconciler
 from peernode.protocol.antientropy.sender import SyncSender
 from peernode.protocol.errors import RequestError
+from peernode.protocol.features.claims.overrides import AcknowledgeDamage
 from peernode.protocol.replica.damaged_rows import DamagedRows
 from peernode.protocol.replica.snapshot_scan import SnapshotScan
 
@@ -127,6 +128,66 @@ def test_a_later_write_replaces_a_corrupt_row_at_once():
     cluster.put(writer, value=b"again")
     cluster.advance(1)
     assert (read(cluster, damaged), damaged.disk.records("parked")) == (b"again", {})
+
+
+def with_missed_write(*other_keys: bytes) -> ScriptedCluster:
+    """Return three nodes: an isolated one with a write, one whose row of it is corrupt, and one that has missed it.
+
+    All nodes have the `other_keys`, whose rows are corrupt on the second node too.
+    """
+    cluster = started(3)
+    intact, damaged, behind = cluster.nodes
+    for key in (KEY, *other_keys):
+        cluster.put(damaged, key, b"old", ttl_ms=None)
+    cluster.advance(1)
+    cluster.isolate(behind)
+    cluster.put(damaged, value=b"new", ttl_ms=None)
+    cluster.fill(damaged, 1)
+    cluster.advance(1)
+    cluster.lose_batches(behind)  # gossip would replay an intact copy
+    cluster.isolate(intact)
+    for key in (KEY, *other_keys):
+        for host in cluster.nodes:
+            cluster.checks.altered(host, (KEYSPACE, key))
+        corrupt(damaged.disk, (KEYSPACE, key))
+    damaged.node.on_damage()
+    cluster.link(damaged, behind)
+    cluster.advance(15)
+    return cluster
+
+
+@pytest.mark.parametrize("remedy", ["repair", "write", "acknowledge"])
+def test_an_entry_older_than_a_lost_write_is_not_served(remedy):
+    """Reads, listings and TTL refreshes fail until the remedy, even after a restart without peers."""
+    cluster = with_missed_write()
+    behind = cluster.nodes[2]
+    cluster.isolate(behind)
+    cluster.crash(behind)
+    cluster.boot(behind)
+    cluster.advance(10)
+    cluster.touch(behind)
+    cluster.advance(1)
+    page = behind.node.components.key_reader.scan("default", KEY, None, 10, 0)
+    assert (read(cluster, behind), page.items, page.corrupt) == (b"error", [], [KEY])
+    assert not behind.disk.get(*FULL_KEY).expires_ms
+
+    if remedy == "repair":
+        require_repair(cluster)
+    elif remedy == "write":
+        cluster.put(behind, value=b"again")
+    else:
+        cluster.handle(behind, AcknowledgeDamage(lambda _: None))
+    cluster.advance(5)
+    assert read(cluster, behind) == {"repair": b"new", "write": b"again", "acknowledge": b"old"}[remedy]
+    assert not behind.node.components.replica.lost_keys.keys
+
+
+def test_an_entry_as_new_as_a_corrupt_row_is_served():
+    """The sender names all its corrupt keys, but only the one whose write the receiver lacks is lost."""
+    cluster = with_missed_write(b"shared")
+    behind = cluster.nodes[2]
+    assert behind.node.components.replica.lost_keys.keys == {FULL_KEY}
+    assert cluster.value(behind, b"shared") == b"old"
 
 
 @caught_by(older_write_meets_a_corrupt_row, "replaced")

@@ -19,7 +19,7 @@ class Copy:
         self.restart()
 
     def restart(self):
-        self.lost = LostKeys(self.disk, self.rows.__contains__)
+        self.lost = LostKeys(self.disk, self.rows.__contains__, lambda origin: 0)
 
     def run(self, method, *arguments):
         turn = Turn(Instant(0.0, 0), CommitNumber(1))

@@ -92,6 +92,9 @@ class StoreDamage:
         """Return a page of rows for a leaf, with notes on the corrupt and lost rows that it omits."""
         damaged = [self._describe(pull.keyspace, row.position) for row in page.damaged]
         lost = self._lost.between(pull.keyspace, pull.prefix, pull.after[0], page.until and page.until[0])
+        lost = [
+            key for key in lost if self._root.replica.newest((pull.keyspace, key)) is None
+        ]  # others are sent
         damaged += [
             DamagedRow((key, 0, b"")) for key in sorted(lost) if not is_local_key((pull.keyspace, key))
         ]
