@@ -262,6 +262,11 @@ class EntryMerger:
         if session.is_repair and self._write_gate.seq_reuse.proves_reuse(origin, entries):
             self._write_gate.on_rollback_detected(turn, session.node)
         damaged = self._replica.damaged
+        if session.wanted:
+            for entry in entries:
+                if (*origin, entry.seq) in session.wanted:
+                    damaged.restore(turn, entry)
+            entries = [entry for entry in entries if (*origin, entry.seq) not in session.wanted]
         if session.refetch_above and not session.is_repair:  # its sender may lack the write of a corrupt row
             damaged.note_found()
             entries = [

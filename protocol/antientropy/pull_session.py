@@ -216,6 +216,7 @@ class PullSession(msgspec.Struct):
     """The state of the sender's store when the session began, if that awaited its own first sync."""
     lost_keys: tuple[FullKey, ...] = ()
     lost_versions: tuple[RowVersion | None, ...] = ()
+    wanted: tuple[Head, ...] = ()
     floors: tuple[Floor, ...] = ()
     is_repair: bool = False
     position: Head | None = None
@@ -305,6 +306,7 @@ class PullSession(msgspec.Struct):
             accepts_snapshot=self.accepts_snapshot,
             is_disk_full=self.is_disk_full,
             has_stranded=queued.has_stranded,
+            wanted=self.wanted,
         )
 
     def storable(self, replica: Replica, entries: list[Entry]) -> list[Entry]:

@@ -9,6 +9,9 @@ the damage, or if it is that row's own write. Divergence repair is exempt: its s
 Any other entry is *parked*: it is stored in a record beside the corrupt row, and reads of the key keep failing. A
 parked entry counts as held, so the version vector advances past it, and nothing else waits. Every sync session sends
 it, and every manifest lists it. It is merged when the corrupt row has been replaced.
+
+A write that is lost keeps the version vectors of two stores apart, so that divergence repair never starts. Their
+ordinary sync sessions then ask for the writes of the other corrupt rows (`Pull.wanted`).
 """
 
 from __future__ import annotations
@@ -22,6 +25,7 @@ from ..core.rows import Entry, RecordRow
 from ..core.turn import Turn
 from ..hybrid_clock import HybridClock
 from ..types import FullKey
+from ..wire.fields import Head
 from .entry import outranks
 from .store import CorruptRow, Origin, Store
 from .version_vector import VersionVector
@@ -71,6 +75,18 @@ class DamagedRows:
         except CorruptRow:
             return True
         return False
+
+    def dots(self) -> list[Head]:
+        """Return the unverified (node, lineage, seq) of each corrupt row that has one, in order."""
+        versions = (self._store.version_of(*full_key) for full_key in self._store.corrupt_keys)
+        return sorted(version[1:] for version in versions if version)
+
+    def restore(self, turn: Turn, entry: Entry) -> None:
+        """Merge a covered entry if it is the very write whose row is corrupt."""
+        full_key = entry.keyspace, entry.key
+        if self.is_corrupt(full_key) and entry.version == self._store.version_of(*full_key):
+            self._replica.merge(turn, entry.origin, [entry], include_covered=True)
+            self.release(turn, {full_key})
 
     def try_park(self, turn: Turn, entry: Entry) -> bool:
         """Park a peer's entry and return True, if the row of its key is corrupt and may be newer.

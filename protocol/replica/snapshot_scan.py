@@ -108,6 +108,13 @@ class SnapshotScan:
         self._parked.update(keys)
         self._keys_to_reread.update(dict.fromkeys(sorted(self._parked)))
 
+    def add_wanted(self, store: Store, dots: Iterable[Head]) -> None:
+        """Also send the entries with these dots, if they are stored and intact."""
+        for node, lineage, seq in dots:
+            entry = next(iter(store.by_origin((NodeId(node), lineage), max(0, seq - 1), [])), None)
+            if entry is not None and entry.seq == seq:
+                self._keys_to_reread[entry.keyspace, entry.key] = None
+
     def on_replaced(self, old: Entry, new: Entry) -> None:
         """Record that `new` is about to supersede `old`, so that the scan does not miss the key.
 

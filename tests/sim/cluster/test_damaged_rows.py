@@ -190,6 +190,28 @@ def test_an_entry_as_new_as_a_corrupt_row_is_served():
     assert cluster.value(behind, b"shared") == b"old"
 
 
+def test_a_row_that_no_peer_can_repair_delays_no_other_repair():
+    """The version vectors of the two nodes stay apart, so they never compare their digests."""
+    cluster = with_missed_write(b"shared")
+    damaged = cluster.nodes[1]
+    assert damaged.disk.corrupt_keys == {FULL_KEY}
+    assert (cluster.value(damaged, b"shared"), read(cluster, damaged)) == (b"old", b"error")
+
+
+def test_a_row_is_repaired_from_a_peer_with_a_row_that_cannot_be_repaired():
+    """The node that is behind has a corrupt row too."""
+    cluster = with_missed_write()
+    _, damaged, behind = cluster.nodes
+    cluster.put(behind, b"shared", b"intact", ttl_ms=None)
+    cluster.advance(1)
+    cluster.checks.altered(behind, (KEYSPACE, b"shared"))
+    corrupt(behind.disk, (KEYSPACE, b"shared"))
+    behind.node.on_damage()
+    cluster.advance(15)
+    assert not behind.disk.unreadable
+    assert (cluster.value(behind, b"shared"), read(cluster, damaged)) == (b"intact", b"error")
+
+
 @caught_by(older_write_meets_a_corrupt_row, "replaced")
 @caught_by(partial(older_write_meets_a_corrupt_row, restarts=True), "replaced")
 def corrupt_row_counts_as_absent(patch):

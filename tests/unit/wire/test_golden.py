@@ -184,6 +184,7 @@ GOLDEN["v10/010-memberrecord-decides-last.bin"] = message(replace(SAMPLES[Member
 GOLDEN["v7/021-pull-full-disk.bin"] = message(replace(SAMPLES[Pull], is_disk_full=True))
 GOLDEN["v7/021-pull-stranded.bin"] = message(replace(SAMPLES[Pull], has_stranded=True))
 GOLDEN["v7/022-chunk-omitted.bin"] = message(replace(SAMPLES[Chunk], has_omitted=True))
+GOLDEN["v10/021-pull-wanted.bin"] = message(replace(SAMPLES[Pull], wanted=(HEAD,)))
 GOLDEN["v10/022-chunk-lost.bin"] = message(
     replace(SAMPLES[Chunk], lost_keys=((1, b"a"), (1, b"b")), lost_versions=((9, *HEAD), None))
 )
