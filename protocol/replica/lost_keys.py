@@ -3,7 +3,7 @@
 Without them, the copy would report these keys as absent. They are treated like corrupt rows of the store itself: a
 read fails, and a listing names them, until the key arrives or an operator accepts the loss.
 
-The sender also names the version of each corrupt row, if it can. An entry that ranks lower is *outdated*: it stays
+The sender also names the version of each corrupt row, if it can. An older entry is *outdated*: it stays
 stored, but its key counts as lost. That version is unverified, so it is ignored once the version vector covers it.
 """
 
@@ -146,7 +146,9 @@ class LostKeys:
         hlc, node, lineage, seq = version
         origin = NodeId(node), lineage
         is_held = (entry.origin, entry.seq) == (origin, seq) or self._head_of(origin) >= seq
-        return not is_held and entry.rank < (hlc, False, *version)
+        return (
+            not is_held and entry.value_hlc < hlc
+        )  # each voter stores a committed value with the same timestamp
 
     def _store(self, turn: Turn, keys: set[FullKey], has_more: bool) -> None:
         named = sorted(keys)[:LOST_KEYS_MAX]
