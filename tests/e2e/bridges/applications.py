@@ -11,6 +11,7 @@ from datetime import UTC, datetime, timedelta
 from itertools import count
 from random import Random
 
+PACKAGES = "apscheduler==3.11.4", "huey==3.6.1", "sqlalchemy==2.1.10"
 RANDOM = Random(0)
 
 

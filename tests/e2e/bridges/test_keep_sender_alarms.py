@@ -11,11 +11,11 @@ from peernode.bridges.database_lock import sender_directory
 
 from ...platforms.downloads import pip
 from ...waiting import wait_until
+from .applications import PACKAGES
 from .keep import back_up, dump, write
 from .running import TIMEOUT_S
 
 APPLICATIONS = Path(__file__).with_name("applications.py")
-PACKAGES = "apscheduler==3.11.4", "huey==3.6.1", "sqlalchemy==2.1.10"
 SALES = "CREATE TABLE sale (cents); INSERT INTO sale VALUES (1), (2), (3)"
 
 

@@ -10,9 +10,9 @@ import pytest
 from ...platforms.downloads import pip
 from ...waiting import wait_until
 from . import applications
+from .applications import PACKAGES
 from .keep import dump, last_state, rows, write
 from .running import TIMEOUT_S
-from .test_keep_sender_alarms import PACKAGES
 
 pytestmark = [
     pytest.mark.long,
