@@ -356,7 +356,12 @@ class World(Fleet):
         purged = max((it.timestamp for it in chain.from_iterable(horizons)), default=0)
         for key, writes in self.history.items():
             is_full = key[1].endswith(b"c") and COUNTER_FULL in reasons
-            if any(it.is_set_aside and not it.is_excused for it in writes) and not is_full:
+            # The key can still show what the leaf has kept from an earlier cluster, although the write has arrived.
+            arrived = () if key[1].endswith(b"c") else self.read(self.members[0], key)
+            if (
+                any(it.is_set_aside and not it.is_excused and it.value not in arrived for it in writes)
+                and not is_full
+            ):
                 oldest = min(it.earliest for it in writes if it.is_set_aside)
                 require(oldest <= purged, f"only copy: {key} stays refused although it has a grant")
 

@@ -143,6 +143,7 @@ class ShardReplica:
             pulls=self._pulls,
             digest_history_max=SHARD_DIGEST_HISTORY_MAX,
             reports_skipped_rows=True,
+            needs_full_copy=self._needs_full_copy,
             custody=MemberCustody(),
             purge_sharers=sharers,
             rng=host.rng,
@@ -150,7 +151,6 @@ class ShardReplica:
         )
         components.add_retractions(components.stored_retractions())
         self._sync = components.sync_receiver
-        components.sync_sender.needs_full_copy = self._needs_full_copy
         self.handoffs = Handoffs(self.peers, self._sync, host.numbers)
         self._ack_requests = AckRequests(self.peers, components.replica.versions)
         self.role = PrimaryRole(
