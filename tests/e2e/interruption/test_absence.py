@@ -118,15 +118,16 @@ def test_watcher_drops_a_change_that_a_rollback_has_lost(daemons, tmp_path):
     a, b = daemons.start("ab", may_be_cut=True)
     with a.connect() as node:
         node.put("early", "v", acks=1)
-        cut(b, a)
+        cut(a, b), cut(b, a)
+        # An open link would send the write again once the partition has healed.
+        wait_until(lambda: not node.status()["links"], what="the end of the link")
         take_snapshot(a, tmp_path / "snapshot")
         node.put("lost", "v")
         with node.watch() as changes:
             token = changes.initial()[-1].token
     a.kill()
     roll_back(a.directory, tmp_path / "snapshot")
-    wait_until(lambda: b.state_of("a") != "alive", what="the end of the link")
-    cut(b)
+    cut(a), cut(b)
     a.start()
     daemons.await_links()
     with a.connect() as node:
