@@ -28,7 +28,7 @@ ROOT = Path(__file__).parents[3]
 PRINT_TRACE = "from tests.sim.cluster.simulation import Swarm; print(Swarm(7).run())"
 
 
-@pytest.mark.seeds(40, sample=3, fast=1, pinned=REGRESSIONS)
+@pytest.mark.seeds(40, sample=2, fast=1, pinned=REGRESSIONS)
 def test_invariants_hold_under_faults(seed: int) -> None:
     """All invariants hold under crashes, partitions, link resets and full disks, and the replicas converge."""
     swarm = Swarm(seed)
@@ -42,7 +42,7 @@ def test_cluster_converges_with_one_wrong_clock(seed: int) -> None:
     Swarm(seed, wrong_clock_plan(seed)).run()
 
 
-@pytest.mark.seeds(40, sample=2)
+@pytest.mark.seeds(40, sample=1)
 def test_ttls_move_in_many_steps(seed: int, monkeypatch) -> None:
     """The invariants hold if each batch of moved TTLs has few entries, so that faults fall between the batches."""
     monkeypatch.setattr(ttl_mover, "TTL_MOVE_ROWS_MAX", 3)

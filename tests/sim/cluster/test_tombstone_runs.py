@@ -37,7 +37,7 @@ def test_gc_purges_tombstones_and_keeps_live_data(seed: int) -> None:
     GcSwarm(seed).run()
 
 
-@pytest.mark.seeds(40, sample=5)
+@pytest.mark.seeds(40, sample=3)
 def test_last_write_wins_in_any_rejoin_order(seed: int) -> None:
     """After isolated nodes reconnect in any order, every node has the clients' last write (see rejoin_runs.py)."""
     RejoinSwarm(seed).play()

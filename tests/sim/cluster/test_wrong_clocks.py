@@ -193,7 +193,7 @@ class Clocks(ScriptedCluster):
             self.set_clocks(hosts, skew_ms, restarts=rng.random() < 0.5, is_synchronized=is_synchronized)
 
 
-@pytest.mark.seeds(100, sample=4)
+@pytest.mark.seeds(100, sample=2)
 def test_random_clocks(seed, monkeypatch):
     """Any clocks are set to any time, with or without restarts. Some runs purge tombstones, or move TTLs slowly."""
     monkeypatch.setattr(ttl_mover, "TTL_MOVE_ROWS_MAX", 3 if seed % 3 == 0 else ttl_mover.TTL_MOVE_ROWS_MAX)

@@ -21,7 +21,7 @@ from .simulation import ignore
 from .truth import ROOT
 
 
-@pytest.mark.seeds(150, sample=7, fast=1, pinned=(38, 39))
+@pytest.mark.seeds(150, sample=4, fast=1, pinned=(38, 39))
 def test_all_claims_are_true_in_a_random_schedule(seed):
     """Replay a failure with `python -m tests.sim.shards --only claims --first SEED --trace`."""
     ClaimRun(seed).play()

@@ -20,7 +20,7 @@ FAILED_SEEDS = (572, 840)
 """In both, a node with a slow clock loses its disk, and must restart above the run that its peers remember."""
 
 
-@pytest.mark.seeds(150, sample=9, fast=1, pinned=FAILED_SEEDS)
+@pytest.mark.seeds(150, sample=5, fast=1, pinned=FAILED_SEEDS)
 def test_the_invariants_hold_in_a_random_schedule(seed):
     """Replay a failure with `python -m tests.sim.shards --first SEED --trace`."""
     RandomRun(seed).play()

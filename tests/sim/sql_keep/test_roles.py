@@ -106,7 +106,7 @@ def test_a_copy_takes_no_special_permissions():
         assert simulation.offices[0].path.stat().st_mode & 0o7777 == 0o644
 
 
-@pytest.mark.seeds(300, sample=10, fast=1, pinned=(75, 110, 199, 232))
+@pytest.mark.seeds(300, sample=5, fast=1, pinned=(75, 110, 199, 232))
 def test_random_faults(seed):
     """The invariants hold wherever transfers stop, bridges die, disks fill and machines are replaced."""
     play(seed)

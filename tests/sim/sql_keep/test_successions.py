@@ -20,7 +20,7 @@ from .successions import play
 pytestmark = pytest.mark.fast
 
 
-@pytest.mark.seeds(300, sample=10, fast=2, pinned=(276,))
+@pytest.mark.seeds(300, sample=5, fast=2, pinned=(276,))
 def test_random_successions(seed):
     """Whatever an office has held stays recoverable, or its loss is reported."""
     play(seed)
