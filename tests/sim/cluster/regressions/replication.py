@@ -161,7 +161,7 @@ def rolled_back_while_a_peer_commits() -> None:
     a.committing = True
     cluster.put(c)
     cluster.step_until(lambda: a.node.components.replica.newest((KEYSPACE, KEY)))
-    require_new_lineage_after_restore(cluster, c, backup)
+    require_new_store_id_after_restore(cluster, c, backup)
 
 
 def rolled_back_behind_a_gap() -> None:
@@ -178,15 +178,15 @@ def rolled_back_behind_a_gap() -> None:
     cluster.deliver_entry(a, c.disk.get(KEYSPACE, KEY))
     cluster.advance(0.5)
     cluster.link(a, c)
-    require_new_lineage_after_restore(cluster, c, backup)
+    require_new_store_id_after_restore(cluster, c, backup)
 
 
-def require_new_lineage_after_restore(cluster: ScriptedCluster, host: Host, backup: Disk) -> None:
-    origin = host.node.origin
+def require_new_store_id_after_restore(cluster: ScriptedCluster, host: Host, backup: Disk) -> None:
+    store_id = host.node.components.write_gate.store_id
     cluster.restore(host, backup, is_noticed=False)
     cluster.fill(host, 1)
     cluster.advance(CALM_S)
-    require(host.node.origin != origin, "S1: the node writes under sequence numbers that its peer holds")
+    require(host.node.components.write_gate.store_id != store_id, "rollback: the node keeps its votes")
 
 
 def interrupted_after_a_deferred_entry() -> None:

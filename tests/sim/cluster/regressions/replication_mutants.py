@@ -42,14 +42,9 @@ def restart_forgets_clock(patch):
 
 
 @caught_by(replication.crashed_after_an_ack_from_memory, "S1")
-def reuses_reserved_seqs(patch):
+def reuses_lost_seqs(patch):
     """The sequence numbers of writes that were acknowledged from memory and lost in a crash are reused."""
-
-    def ignore_reservation(node):
-        versions = node.components.replica.versions
-        versions.next_seq = versions.own_head + 1
-
-    after_init(patch, Node, ignore_reservation)
+    keep_lineages(patch)
 
 
 @caught_by(replication.last_link_closes_between_heartbeats, "L1")
@@ -93,7 +88,7 @@ def covers_checkpoint_on_receipt(patch):
     during(patch, VectorCheckpoints, "_try_cover", VectorCheckpoints, "head_of", lambda *_: 1 << 62)
 
 
-@caught_by(replication.rolled_back_while_a_peer_commits, "S1")
+@caught_by(replication.rolled_back_while_a_peer_commits, "rollback")
 def reports_only_stored_seqs(patch):
     """A node tells a restarted peer only of the writes that are stored, and not of the staged ones."""
 
@@ -103,7 +98,7 @@ def reports_only_stored_seqs(patch):
     patch.setattr(VersionVector, "max_seqs_of", max_seqs_of)
 
 
-@caught_by(replication.rolled_back_behind_a_gap, "S1")
+@caught_by(replication.rolled_back_behind_a_gap, "rollback")
 def reports_no_seqs_behind_gaps(patch):
     """A node tells a restarted peer only of the writes that its version vector covers."""
     patch.setattr(VersionVector, "max_seq_of", VersionVector.staged_head)
