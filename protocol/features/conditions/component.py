@@ -384,6 +384,7 @@ class Conditions(Component):
             )
         if view is not self._linked_view:
             self._linked_view = view
+            root.replica.set_lead(view.lead if view is not None and is_decider else 0)
             self.candidates.keep_links(self._partners(view), turn.now.mono_s)
         self._is_deciding = is_decider and self._is_writable and not self._appointments.is_resigning
         self.decides_alone = self._is_deciding and view is not None and view.backup is None

@@ -5,6 +5,7 @@ further confirmation. Neither depends on clocks.
 
 A replaced decider may still have written what it could not confirm. So that such a write never outranks a later
 decision, the decider uses only timestamps up to a *limit* that the backup has stored. A successor starts above it.
+A write over a future entry must exceed the limit, so there a successor uses a larger step (see `View.lead`).
 """
 
 from __future__ import annotations

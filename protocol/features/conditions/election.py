@@ -16,7 +16,7 @@ from ...membership.table import MemberState
 from ...types import LinkId, NodeId
 from ...wire.fields import Head
 from .candidates import Candidates, is_last_resort, is_upgraded
-from .messages import ClaimView, Consent, View
+from .messages import LEAD_STEP, ClaimView, Consent, View
 from .vectors import Vectors
 from .views import Views
 
@@ -141,5 +141,13 @@ class Election:
             self._views.replace(turn, View(0, begun, 1, me))
         else:
             self._views.replace(
-                turn, View(view.term + 1, begun, 1, me, max(begun, self._views.promises.limit))
+                turn,
+                View(
+                    view.term + 1,
+                    begun,
+                    1,
+                    me,
+                    max(begun, self._views.promises.limit),
+                    lead=view.lead + LEAD_STEP,
+                ),
             )

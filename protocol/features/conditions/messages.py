@@ -7,6 +7,7 @@ from typing import Annotated
 
 import msgspec
 
+from ...clock import COUNTER_BITS
 from ...keyspaces.voter_identity import VoterId
 from ...limits import SHARD_CLAIMS_MAX
 from ...types import Payload
@@ -16,6 +17,9 @@ from ...wire.registry import MessageRoute, MessageStream
 from ..sharding.forwarding.messages import Forward, Forwarded
 
 ShardId = tuple[Counter, Counter]
+
+LEAD_STEP = 1 << COUNTER_BITS
+"""One millisecond of timestamps, which is more than a decider's unconfirmed writes of one key can use up."""
 
 
 class View(msgspec.Struct, frozen=True, array_like=True):
@@ -32,15 +36,24 @@ class View(msgspec.Struct, frozen=True, array_like=True):
     """The highest timestamp that a decider which was replaced without its consent may have given to a write."""
     backup: VoterId | None = None
     arbiter: VoterId | None = None
+    lead: Timestamp = 0
+    """How far the decider stamps a write above a future entry. It grows whenever `floor` does."""
 
     def is_after(self, other: View | None) -> bool:
         """Return whether this view replaces `other`. If two clusters merge, the older one keeps its decider."""
         return other is None or self._order > other._order
 
     def followed_by(
-        self, decider: VoterId, backup: VoterId | None = None, arbiter: VoterId | None = None, floor: int = 0
+        self, decider: VoterId, backup: VoterId | None = None, arbiter: VoterId | None = None
     ) -> View:
-        return View(self.term, self.begun, self.epoch + 1, decider, max(self.floor, floor), backup, arbiter)
+        return msgspec.structs.replace(
+            self, epoch=self.epoch + 1, decider=decider, backup=backup, arbiter=arbiter
+        )
+
+    def taken_over_by(self, decider: VoterId, limit: int) -> View:
+        """Return the next view, whose writes outrank those that this view's decider has stamped up to `limit`."""
+        lead = self.lead + LEAD_STEP
+        return View(self.term, self.begun, self.epoch + 1, decider, max(self.floor, limit), lead=lead)
 
     @property
     def _order(self) -> tuple[int, int, int, VoterId]:

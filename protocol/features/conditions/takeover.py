@@ -83,7 +83,7 @@ class Takeover:
         if me == view.decider and sender in (view.backup.node, view.arbiter.node):
             self._views.replace(turn, view.followed_by(me))
         elif me == view.backup and sender == view.arbiter.node and self._may_take_over():
-            self._views.replace(turn, view.followed_by(me, floor=self._views.promises.limit))
+            self._views.replace(turn, view.taken_over_by(me, self._views.promises.limit))
 
     def _may_take_over(self) -> bool:
         promises = self._views.promises

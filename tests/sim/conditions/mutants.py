@@ -19,6 +19,7 @@ from peernode.protocol.kv.counters.increment import Counters
 from peernode.protocol.kv.writes import KeyWriter
 from peernode.protocol.lifecycle.roster import Roster
 from peernode.protocol.membership.table import MemberState
+from peernode.protocol.replica.replica import Replica
 
 from ..mutation import caught_by, during, noop, wrap
 from . import scripts
@@ -39,7 +40,13 @@ def has_no_timestamp_limit(patch):
 @caught_by(scripts.replaced_decider_was_ahead, "C1")
 def starts_below_the_limit(patch):
     """A successor continues with its own clock."""
-    wrap(patch, View, "followed_by", lambda original, *arguments, floor=0: original(*arguments))
+    wrap(patch, View, "taken_over_by", lambda original, self, decider, _: original(self, decider, 0))
+
+
+@caught_by(scripts.late_writes_meet_a_future_entry, "C1")
+def takes_no_lead(patch):
+    """A successor stamps a write just above a future entry, as the replaced decider has."""
+    patch.setattr(Replica, "set_lead", noop)
 
 
 @caught_by(scripts.decider_fails_before_its_backup_is_in_sync, "C1")

@@ -13,8 +13,9 @@ from peernode.protocol.collections.layout import CollectionKind
 from peernode.protocol.errors import RequestError
 from peernode.protocol.features.conditions.inputs import ConfirmDecisions
 from peernode.protocol.features.sharding.placement.assignments import Assignments
-from peernode.protocol.inputs import ExpireCollection, SetExpiry, WriteMembers
+from peernode.protocol.inputs import ExpireCollection, Put, SetExpiry, WriteMembers
 from peernode.protocol.keyspaces.definitions import DEFAULT_ID
+from peernode.protocol.replica.replica import Replica
 from peernode.protocol.versions import PROTOCOL_MIN
 from peernode.store.committer import CommitFailed, CommitGroup
 
@@ -90,6 +91,36 @@ async def replaced_decider_was_ahead(cluster):
         nursery.start_soon(cluster.swap, decider, "k")
         await until_deciding(cluster, backup)
         await cluster.take(backup, "k")
+
+
+@script
+async def late_writes_meet_a_future_entry(cluster):
+    """A fast clock has written the key. Two deciders in turn overwrite it twice after they are cut off."""
+    hosts = await cluster.start(3)
+    tomorrow = hosts[2].runtime.core.components.clock.last + (86_400_000 << COUNTER_BITS)
+    with MonkeyPatch.context() as patch:
+        wrap(patch, Replica, "timestamp_for", lambda original, *arguments: original(*arguments[:4], tomorrow))
+        await hosts[2].ask(lambda ref: Put(ref, "default", b"future", b"0", None))
+
+    async def overwrite(host, value):
+        version = (await cluster.call(host, "kv.get", key=b"future"))["version"]
+        return await cluster.call(host, "kv.put", key=b"future", value=value, if_version=version)
+
+    for value in (b"first", b"second"):
+        await cluster.simulation.until(lambda: len({host.digest for host in hosts}) == 1, "the entry")
+        decider, backup, _ = await cluster.settle()
+        await cluster.take(decider, value.decode())
+        cluster.isolate(decider)
+        async with trio.open_nursery() as nursery:
+            for _ in range(2):
+                nursery.start_soon(overwrite, decider, b"late")
+                await trio.sleep(0.1)
+            await until_deciding(cluster, backup)
+        assert not isinstance(await overwrite(backup, value), RequestError), "C4: the successor cannot decide"
+        cluster.network.heal()
+        await cluster.simulation.until(lambda: len({host.digest for host in hosts}) == 1, "the late writes")
+        item = await cluster.call(backup, "kv.get", key=b"future")
+        assert item["value"] == value, "C1: a late write has undone a decision"
 
 
 @script
