@@ -98,6 +98,9 @@ METHOD_TABLE = {
     "kv.mput": WRITE.handled_by("api.data.kv.mput", sharded="multi_key.mput", shares_turn=True),
     "kv.mget": READ.handled_by("api.data.kv.mget", sharded="multi_key.mget"),
     "kv.scan": PAGE.handled_by("api.data.scan.scan", sharded="multi_key.scan"),
+    "kv.delete_prefix": WRITE.handled_by(
+        "api.data.delete_prefix.delete_prefix", token_param="after_token", sharded="multi_key.delete_prefix"
+    ),
     "kv.members": PAGE.handled_by("api.data.collections.members", sharded=AT_KEY),
     "kv.put_members": WRITE.handled_by("api.data.collections.put_members", sharded=AT_KEY),
     "kv.conflicts": PAGE.handled_by(
@@ -139,7 +142,7 @@ METHOD_TABLE = {
     "cut.read": SCAN_OF_CUT.handled_by("admin.cuts.read_cut"),
     "txn.status": QUERY.handled_by("admin.txn_status.status"),
     "txn.list": QUERY.handled_by("admin.txn_status.list_doubtful"),
-    "lock.acquire": NODE_LOCAL.handled_by("features.locks.methods.acquire", needs_keys=True),
+    "lock.acquire": NODE_LOCAL.handled_by("features.locks.waiting.acquire", needs_keys=True),
     "lock.renew": NODE_LOCAL.handled_by("features.locks.methods.renew", needs_keys=True),
     "lock.release": NODE_LOCAL.handled_by("features.locks.methods.release", needs_keys=True),
     "sync.status": QUERY.handled_by("admin.replication_status.status"),

@@ -26,7 +26,7 @@ from ..bridge_reports import REPORTS_KEYSPACE
 from ..features.blobs.methods import BlobCheck, BlobPin
 from ..features.catalog import CatalogList
 from ..features.events.methods import BidParams, EventRequest, EventSubscribe, parse_bid
-from ..features.locks.methods import LockAcquire, LockRelease
+from ..features.locks.methods import LockLease, LockRelease
 from ..method_table import REPORT_TOPIC
 from ..service_keys import is_dns_label, service_prefix
 from .cuts import CutOpen
@@ -112,7 +112,7 @@ def _cut(api: Api, params: CutOpen) -> Needs:
     return [key_need(api, READ, name, params.prefix) for name in params.keyspaces]
 
 
-def _lock(api: Api, params: LockAcquire | LockRelease) -> Needs:
+def _lock(api: Api, params: LockLease | LockRelease) -> Needs:
     return [Permission(WRITE, Scope.KEYS, LOCKS_KEYSPACE, params.name)]
 
 
@@ -185,6 +185,7 @@ METHOD_NEEDS: dict[str, NeedsRule] = {
     "kv.mget": lambda api, params: _keys(READ, api, params.keyspace, params.keys),
     "kv.mput": lambda api, params: _keys(WRITE, api, params.keyspace, [*map(_written_prefix, params.items)]),
     "kv.scan": _range,
+    "kv.delete_prefix": lambda api, params: [key_need(api, WRITE, params.keyspace, params.prefix)],
     "kv.watch": _range,
     "kv.conflicts": _conflicts,
     "kv.token": _always(),

@@ -2,7 +2,6 @@
 
 from typing import Self
 
-from ..client.calls import requests
 from ..client.calls.requests import Bytes
 from ..client.errors import NotFound, PeernodeError, TimedOut
 from ..client.transaction import TransactionBuffer, unanswered_commit_error
@@ -26,14 +25,17 @@ class AsyncTransaction(TransactionBuffer):
             await self.commit()
 
     async def get(self, key: Bytes, *, keyspace: str | None = None) -> bytes | None:
-        """Return the latest value of `key`, or None. The commit fails if another writer changes the key first."""
+        """Return the value of `key`, or None. The commit fails unless that is still the latest one."""
         named_key = self._named_key(key, keyspace)
         if (buffered := self._buffered(named_key)) is not None:
             return buffered.value
         try:
-            item = await self._channel.call(requests.get(named_key[1], named_key[0], "quorum", self.after))
+            item = await self._channel.call(self._read_request(named_key))
         except NotFound:
             item = None
+        except PeernodeError as error:
+            self._on_read_failed(error)
+            return await self.get(key, keyspace=keyspace)
         return self._record_read(named_key, item)
 
     async def commit(self) -> None:

@@ -261,16 +261,42 @@ def lookalike_hint(node: Client, key: bytes, keyspace: str | None) -> str:
 
 
 @click.argument("keys", nargs=-1, required=True, metavar="KEY...", shell_complete=KEYS)
+@click.option("--prefix", "is_prefix", is_flag=True, help="Delete all keys that start with KEY.")
+@click.option(
+    "--all", "is_all", is_flag=True, help="With --prefix, allow an empty KEY, which means every key."
+)
 @IF_VERSION
 @KEYSPACE
-def delete_keys(context: Context, keys: tuple[str, ...], if_version: str | None, keyspace: str | None) -> int:
+def delete_keys(
+    context: Context,
+    keys: tuple[str, ...],
+    is_prefix: bool,
+    is_all: bool,
+    if_version: str | None,
+    keyspace: str | None,
+) -> int:
     """Delete keys.
 
-    Exits with code 3 if none of the keys existed.
+    Exits with code 3 if none of the keys existed. --prefix deletes the keys that `ls` lists, up to 1,000 at a time.
+    If it is interrupted, run it again.
 
     \b
     peernode del greeting
+    peernode del --prefix sessions/
     """
+    if is_all and not is_prefix:
+        raise click.UsageError("--all needs --prefix")
+    if is_prefix and if_version is not None:
+        raise click.UsageError("--if-version applies to one key, so it cannot be used with --prefix")
+    if is_prefix and "" in keys and not is_all:
+        raise click.UsageError(
+            "an empty prefix would delete every key of the keyspace; to do that, add --all"
+        )
+    if is_prefix:
+        with context.connect() as node:
+            deleted = sum(node.delete_prefix(fsencode(key), keyspace=keyspace, all=is_all) for key in keys)
+        context.output.result({"deleted": deleted}, f"deleted {deleted}")
+        return 0 if deleted else 3
     params = {"if_version": if_version, "keyspace": keyspace, "acks_wait_ms": acks_wait_ms(context.timeout_s)}
     with context.connect() as node:
         responses = node.call_many([("kv.delete", {"key": fsencode(key), **params}) for key in keys])

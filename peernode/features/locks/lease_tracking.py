@@ -22,6 +22,7 @@ from typing import TypeVar
 import trio
 
 from peernode.protocol.commit.lock_record import decode_lock
+from peernode.protocol.commit.lock_waiters import WaiterAnnounced
 from peernode.protocol.core.effects import Stage
 from peernode.protocol.core.rows import DroppedRow, Entry, RowBlock
 from peernode.protocol.errors import RequestError
@@ -32,6 +33,7 @@ from peernode.protocol.limits import CLOCK_RATE_RATIO_MAX
 from ...api.api import Api, FeatureState
 from .lease_file import LeaseFile, LockObservation
 from .limits import LOCKS_WATCHED_MAX
+from .queue import QUEUES
 
 K = TypeVar("K")
 T = TypeVar("T")
@@ -101,6 +103,7 @@ class LeaseObserver:
     def __init__(self, api: Api) -> None:
         self._api = api
         self._tracker = LEASES.get(api)
+        self._queues = QUEUES.get(api)
         self._file = LeaseFile(api.runtime.data_dir.path, api.node.identity)
         self._tracker.observations.update(self._file.load(api.now()))
         self._keyspaces: dict[int, int] = {}
@@ -163,12 +166,14 @@ class LeaseObserver:
     def _observe(self, keyspace: int, name: bytes, timestamp: int, value: bytes | None) -> None:
         self._tracker.observe((self._keyspaces[keyspace], name), timestamp, value, self._api.now().mono_s)
         self._has_changed.set()
+        self._queues.review(name)
 
 
 def start(api: Api) -> None:
     observer = LeaseObserver(api)
     api.runtime.disk.on_durable.append(observer.on_durable)
     api.runtime.start_task(observer.run)
+    api.runtime.subscribe(WaiterAnnounced, QUEUES.get(api).on_announced)
 
 
 def digest_of(full_key: LockFullKey) -> bytes:

@@ -19,6 +19,7 @@ from peernode.protocol.limits import SCAN_BYTES_MAX, SCAN_ITEMS_MAX
 
 from ...api.api import Api
 from ...api.data.conflicts import KvConflicts, read_conflicts_page
+from ...api.data.delete_prefix import KvDeletePrefix
 from ...api.data.kv import KvMget, KvMput, ListedKey, MgetResponse, MissingKey, MputResponse
 from ...api.data.scan import KvScan, ScanResponse
 from ...api.rpc_types import Responder
@@ -117,6 +118,28 @@ def scan(
     part = replace(params, limit=limit_per_shard(limit, len(shards)), skip_shards=())
     shards = [shard for shard in shards if shard[1] not in params.skip_shards]
     ShardedRequest(api, "kv.scan", params, respond, sink).run_on_all(dict.fromkeys(shards, part), merge)
+
+
+def delete_prefix(
+    api: Api,
+    definition: KeyspaceDefinition,
+    params: KvDeletePrefix,
+    respond: Responder[Any],
+    sink: NotificationSink,
+) -> None:
+    """Delete a page of keys on each shard. The next step continues at the lowest of their cursors."""
+
+    def merge(outcomes: dict[ShardId, Any]) -> object:
+        pages = outcomes.values()
+        if errors := [page for page in pages if isinstance(page, RequestError)]:
+            return errors[0]
+        cursors = (page["next"] for page in pages if page["next"] is not None)
+        return {"deleted": sum(page["deleted"] for page in pages), "next": min(cursors, default=None)}
+
+    shards = shards_of(definition)
+    part = replace(params, limit=limit_per_shard(min(params.limit, SCAN_ITEMS_MAX), len(shards)))
+    request = ShardedRequest(api, "kv.delete_prefix", params, respond, sink)
+    request.run_on_all(dict.fromkeys(shards, part), merge)
 
 
 def conflicts(

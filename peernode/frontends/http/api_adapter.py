@@ -22,6 +22,7 @@ from ..params import scalar_fields
 from .messages import HttpError, HttpRequest, invalid
 
 BOOLEANS = {"": True, "1": True, "true": True, "yes": True, "0": False, "false": False, "no": False}
+DURATION_PARAMS = ("ttl", "wait")
 INTEGER_PARAMS = ("acks", "fence")
 """The integer parameters that some methods declare as a literal or a union."""
 
@@ -90,9 +91,9 @@ def params_of(request: HttpRequest, method: str) -> dict[str, Any]:
     params: dict[str, Any] = {}
     for name, raw in request.query.items():
         text = raw.decode(errors="replace")
-        if name == "ttl":
-            name, value = "ttl_ms", parse_ms(text)
-            params[name] = require(value, "ttl must be a duration, such as 30 (seconds), 5m or 1h")
+        if name in DURATION_PARAMS:
+            advice = f"{name} must be a duration, such as 30 (seconds), 5m or 1h"
+            params[f"{name}_ms"] = require(parse_ms(text), advice)
         elif types.get(name) is bool:
             params[name] = require(BOOLEANS.get(text.lower()), f"{name} must be true or false")
         elif types.get(name) is int or name in INTEGER_PARAMS:

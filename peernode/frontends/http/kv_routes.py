@@ -65,6 +65,19 @@ async def delete(api: Api, request: HttpRequest) -> HttpResponse:
     return HttpResponse(encode_json(deleted), headers={"peernode-token": deleted["token"]})
 
 
+async def delete_prefix(api: Api, request: HttpRequest) -> HttpResponse:
+    """Delete the keys that start with `prefix`, and return their number. An empty prefix needs `all`."""
+    params, deleted = params_of(request, "kv.delete_prefix"), 0
+    params["after_token"] = request.query.get("after", b"").decode(errors="replace")
+    page: dict[str, Any] = {"next": None}
+    while True:
+        page = await call_for(api, request, "kv.delete_prefix", params | {"after": page["next"]})
+        deleted += page["deleted"]
+        if page["next"] is None:
+            body = encode_json({"deleted": deleted, "token": page["token"]})
+            return HttpResponse(body, headers={"peernode-token": page["token"]})
+
+
 async def conflicts(api: Api, request: HttpRequest) -> HttpResponse:
     """List one page of the keys that were written concurrently on several nodes, with their versions."""
     return HttpResponse(

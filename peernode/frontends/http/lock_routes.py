@@ -2,15 +2,23 @@
 
 from __future__ import annotations
 
+from typing import Any
+
+import trio
+
 from peernode.protocol.commit.lock_record import decode_lock
 from peernode.protocol.errors import RequestError
 from peernode.protocol.keyspaces.definitions import LOCKS_KEYSPACE
 from peernode.protocol.limits import SCAN_ITEMS_MAX
 
 from ...api.api import Api
+from ...api.subscriptions import NotificationSink
 from ...features.locks.methods import holder_left_ms
 from .api_adapter import call_for, params_of
-from .messages import HttpRequest, HttpResponse, encode_json, invalid
+from .messages import HttpError, HttpRequest, HttpResponse, encode_json, invalid
+
+RETRY_S = 0.25
+"""The pause of a waiter that has no place in the queue, as while the voters are out of reach."""
 
 
 async def list_locks(api: Api, request: HttpRequest) -> HttpResponse:
@@ -23,10 +31,39 @@ async def list_locks(api: Api, request: HttpRequest) -> HttpResponse:
 
 
 async def acquire_lock(api: Api, request: HttpRequest) -> HttpResponse:
-    """Acquire a lock for `ttl`, and return its fencing token. With `fence`, renew the lease of that token."""
+    """Acquire a lock for `ttl`, and return its fencing token. With `wait`, wait that long for it. With `fence`, renew
+    the lease of that token."""
     method = "lock.renew" if "fence" in request.query else "lock.acquire"
     params = params_of(request, method) | {"name": request.key}
+    if method == "lock.acquire" and "wait_ms" in params:
+        return HttpResponse(encode_json(await wait_for_lock(api, request, params)))
     return HttpResponse(encode_json(await call_for(api, request, method, params)))
+
+
+async def wait_for_lock(api: Api, request: HttpRequest, params: dict[str, Any]) -> dict[str, int]:
+    """Ask for a lock until it is granted, the wait has ended, or the client has left.
+
+    The response has `waited_ms`, by which the lease began later than the HTTP request.
+    """
+    began_s, waiting, has_left = trio.current_time(), dict[str, object](), trio.Event()
+    watcher = NotificationSink(lambda *_: False)
+    watcher.on_hang_up[has_left] = has_left.set
+    request.sinks.append(watcher)
+    while not has_left.is_set():
+        waited_ms = int(1000 * (trio.current_time() - began_s))
+        waiting["wait_ms"] = wait_ms = max(0, params["wait_ms"] - waited_ms)
+        try:
+            granted: dict[str, int] = await call_for(api, request, "lock.acquire", params | waiting)
+        except HttpError as problem:
+            if not (wait_ms and problem.error.retryable):
+                raise
+            waiting["ticket"] = dict(problem.error.details).get("ticket")
+            await trio.sleep(0 if waiting["ticket"] else RETRY_S)
+        else:
+            return granted | {"waited_ms": waited_ms}
+        finally:
+            request.sinks.pop()
+    raise invalid("the client has disconnected")
 
 
 async def release_lock(api: Api, request: HttpRequest) -> HttpResponse:

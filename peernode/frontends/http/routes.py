@@ -20,6 +20,7 @@ from ...version import VERSION
 from ..dispatch import METHODS
 from ..params import scalar_fields
 from . import catalog_routes, kv_routes, lock_routes, metrics, node_status, rpc_routes, streams
+from .api_adapter import DURATION_PARAMS
 from .dashboard import assets, clients, cluster, keys, leaves
 from .dashboard.grants import page_needs
 from .json_forms import SCHEMA_REFERENCE, params_schemas
@@ -128,6 +129,15 @@ ROUTES = (
     HttpRoute("GET", "/v1/keyspaces", rpc_routes.keyspaces, JSON, "keyspace.list", needs=BY_METHOD),
     HttpRoute("GET", "/v1/kv", kv_routes.list_keys, JSON, "kv.scan", PAGE_PARAMS, needs=BY_METHOD),
     HttpRoute(
+        "DELETE",
+        "/v1/kv",
+        kv_routes.delete_prefix,
+        JSON,
+        "kv.delete_prefix",
+        ("keyspace", "prefix", "all", "after"),
+        needs=BY_METHOD,
+    ),
+    HttpRoute(
         "GET",
         "/v1/kv/{key}",
         kv_routes.get,
@@ -191,7 +201,7 @@ ROUTES = (
         lock_routes.acquire_lock,
         JSON,
         "lock.renew",
-        ("ttl", "fence"),
+        ("ttl", "fence", "wait"),
         needs=BY_METHOD,
     ),
     HttpRoute(
@@ -263,11 +273,11 @@ def body_of(route: HttpRoute) -> dict[str, Any]:
 
 
 def schema_of(method: str, name: str) -> dict[str, Any]:
-    """Return the JSON schema of a query parameter. Byte strings and the duration `ttl` are strings."""
+    """Return the JSON schema of a query parameter. Byte strings and durations are strings."""
     if not method:
         return {"type": "string", "description": QUERY_HELP.get(name, FLAG_HELP)}
     params = METHODS[method].params
-    if name in ("ttl", "keyspace") or scalar_fields(params).get(name) in (bytes, str):
+    if name in (*DURATION_PARAMS, "keyspace") or scalar_fields(params).get(name) in (bytes, str):
         return {"type": "string"}
     (field,) = (field for field in msgspec.structs.fields(params) if field.encode_name == name)
     return msgspec.json.schema(field.type)

@@ -27,7 +27,8 @@ from peernode.api.subscriptions import Subscription
 from peernode.features.blobs.methods import BlobPut
 from peernode.features.events.methods import EventSubscribe
 from peernode.features.events.positions import ResumePosition
-from peernode.features.locks.methods import LockAcquire, ensure_keyspace
+from peernode.features.locks.methods import ensure_keyspace
+from peernode.features.locks.waiting import LockAcquire
 from peernode.frontends.dispatch import METHODS, MethodHandler, Responder
 from peernode.frontends.params import parse_params
 from peernode.frontends.socket.connection import SocketConnection

@@ -19,7 +19,7 @@ from tempfile import TemporaryDirectory
 import trio
 
 from peernode.api.subscriptions import NotificationSink
-from peernode.features.locks import methods as lock
+from peernode.features.locks import waiting
 from peernode.limits import LOCK_TTL_MS_MAX
 from peernode.protocol.errors import RequestError
 from peernode.protocol.identity.cluster_secret import ClusterSecret
@@ -89,9 +89,9 @@ class Deployment:
                 self.holders.append(host.name)
 
         HOST.set(host.ip)
-        lock.acquire(
+        waiting.acquire(
             root_api(host.runtime, (host.ip, PORT)),
-            lock.LockAcquire(name, LOCK_TTL_MS_MAX),
+            waiting.LockAcquire(name, LOCK_TTL_MS_MAX),
             respond,
             NotificationSink(lambda *_: True),
         )

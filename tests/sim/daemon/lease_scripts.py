@@ -16,6 +16,7 @@ from peernode.daemon import serve
 from peernode.features.locks import lease_file as lock_lease_file
 from peernode.features.locks import lease_tracking as lock_lease_tracking
 from peernode.features.locks import methods as lock
+from peernode.features.locks import waiting
 from peernode.protocol.errors import RequestError
 from peernode.protocol.network_profile import Network
 
@@ -70,9 +71,11 @@ class Cluster:
         await self.simulation.until(lambda: all(host.is_ready for host in hosts), "the restart")
         await trio.sleep(1)
 
-    async def acquire(self, host: Host, name: bytes = b"job", ttl_s: float | None = TTL_S) -> bool:
-        sent_s = trio.current_time()
-        response = await self._call(host, lock.acquire, lock.LockAcquire(name, ttl_s and int(ttl_s * 1000)))
+    async def acquire(
+        self, host: Host, name: bytes = b"job", ttl_s: float | None = TTL_S, **queue: int
+    ) -> bool:
+        sent_s, params = trio.current_time(), waiting.LockAcquire(name, ttl_s and int(ttl_s * 1000), **queue)
+        response = await self._call(host, waiting.acquire, params)
         if isinstance(response, RequestError):
             self.refusal = response
             return False
@@ -96,6 +99,12 @@ class Cluster:
         self._leases[name] = (fence := self.fence(name)), 0.0
         assert await self._call(host, lock.release, lock.LockRelease(name, fence)) == {"fence": fence}
 
+    async def try_release(self, host: Host, fence: int) -> None:
+        """Release the lock as a holder does that may have lost it."""
+        if fence == self.fence():
+            self._leases[b"job"] = fence, 0.0
+        await self._call(host, lock.release, lock.LockRelease(b"job", fence))
+
     async def contend(self, host: Host) -> None:
         """Ask for the lock until it is granted."""
         for _ in range(int(4 * TTL_S)):
@@ -109,6 +118,8 @@ class Cluster:
 
     async def _call(self, host: Host, method: Callable[..., None], params: object):
         send, receive = trio.open_memory_channel(1)
+        if not host.is_up:
+            return RequestError("no_daemon", "the daemon is not running", retryable=True)
         HOST.set(host.ip)
         method(self.apis[host.runtime], params, send.send_nowait, SimpleNamespace(login=None))
         return await receive.receive()

@@ -8,6 +8,7 @@ import pytest
 import trio
 
 from peernode.features.locks import methods as lock
+from peernode.features.locks import waiting
 from peernode.protocol.errors import RequestError
 from peernode.protocol.inputs import Put
 from peernode.protocol.wire.envelope import EnvelopeSigner
@@ -42,7 +43,7 @@ async def locking(host, method, params):
 
 
 async def acquire(host):
-    return await locking(host, lock.acquire, lock.LockAcquire(NAME))
+    return await locking(host, waiting.acquire, waiting.LockAcquire(NAME))
 
 
 async def renew(host, fence):

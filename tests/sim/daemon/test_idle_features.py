@@ -13,6 +13,7 @@ import trio
 
 from peernode.api.data import kv
 from peernode.features.locks import methods as lock
+from peernode.features.locks import waiting
 from peernode.protocol.commit.reconfig.voter_sets import VoterSets
 from peernode.protocol.commit.request_types import TxnCommitted
 from peernode.protocol.core.completeness import Completeness
@@ -175,7 +176,7 @@ def test_lock_renewal_takes_two_syncs(tmp_path: Path) -> None:
     async def scenario(simulation: Simulation) -> None:
         simulation.network.latency_s = (0.002, 0.002)
         hosts = await idle_cluster(simulation, "lww")
-        fence = (await call(hosts[0], lock.acquire, lock.LockAcquire(b"job"), client))["fence"]
+        fence = (await call(hosts[0], waiting.acquire, waiting.LockAcquire(b"job"), client))["fence"]
         await trio.sleep(1)
         for host in hosts:
             host.runtime.disk.on_durable.append(lambda *_, name=host.name: syncs.update([name]))
