@@ -101,6 +101,10 @@ METHOD_TABLE = {
     "kv.delete_prefix": WRITE.handled_by(
         "api.data.delete_prefix.delete_prefix", token_param="after_token", sharded="multi_key.delete_prefix"
     ),
+    "kv.history": PAGE.handled_by("features.history.methods.history"),
+    "kv.recover": WRITE.handled_by("features.history.recovery.recover", token_param="after_token"),
+    "kv.erase": WRITE.handled_by("features.history.methods.erase", token_param="after_token"),
+    "kv.retain": ADMIN.handled_by("features.history.methods.retain", token_param="after", needs_keys=True),
     "kv.members": PAGE.handled_by("api.data.collections.members", sharded=AT_KEY),
     "kv.put_members": WRITE.handled_by("api.data.collections.put_members", sharded=AT_KEY),
     "kv.conflicts": PAGE.handled_by(

@@ -329,6 +329,48 @@ class Undecided(TypedDict):
     siblings: list[Sibling]
 
 
+class HistoryRecord(TypedDict):
+    """A value that a key had from `since_ms` until `user` replaced or deleted it on `node` at `at_ms`.
+
+    `value` is None if it was too large to keep. `expires_in_ms` is the time for which the record is still kept.
+    """
+
+    key: bytes
+    value: bytes | None
+    size: int
+    version: str
+    since_ms: int
+    at_ms: int
+    change: Literal["replaced", "deleted"]
+    user: str
+    node: str
+    expires_in_ms: int
+
+
+class KeptBack(TypedDict):
+    """A key that `recover` has left alone, and the reason."""
+
+    key: bytes
+    why: str
+
+
+class Recovery(TypedDict):
+    """The result of a `recover` that began at `at_ms`. The keys in `skipped` were spared on request."""
+
+    recovered: list[HistoryRecord]
+    skipped: list[KeptBack]
+    failed: list[KeptBack]
+    at_ms: int
+    next: bytes | None
+
+
+class RetentionRule(TypedDict):
+    """For how long the replaced values under a prefix are kept."""
+
+    prefix: bytes
+    keep_ms: int
+
+
 class Conflicts(TypedDict):
     """One page of keys with conflicts. `next` is the cursor of the next page, or None after the last."""
 

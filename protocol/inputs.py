@@ -356,6 +356,8 @@ class Transact(Input, frozen=True):
     timeout_ms: int = ACKS_WAIT_MS
     request_id: bytes | None = None
     error: RequestError | None = None
+    guards: tuple[Expect, ...] = ()
+    """Checks that this node has added. They may differ between the attempts of one `request_id`."""
 
 
 class QuorumRead(Input, frozen=True):

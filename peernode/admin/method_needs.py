@@ -26,6 +26,7 @@ from ..bridge_reports import REPORTS_KEYSPACE
 from ..features.blobs.methods import BlobCheck, BlobPin
 from ..features.catalog import CatalogList
 from ..features.events.methods import BidParams, EventRequest, EventSubscribe, parse_bid
+from ..features.history.methods import KeyRangeParams
 from ..features.locks.methods import LockLease, LockRelease
 from ..method_table import REPORT_TOPIC
 from ..service_keys import is_dns_label, service_prefix
@@ -78,6 +79,11 @@ def _pin(api: Api, params: BlobPin) -> Needs:
 
 def _range(api: Api, params: KvScan) -> Needs:
     return [key_need(api, READ, params.keyspace, params.prefix)]
+
+
+def _history(api: Api, params: KeyRangeParams) -> Needs:
+    """Require the grant to write, so that a reader sees no former passwords."""
+    return [key_need(api, WRITE, params.keyspace, params.key or params.prefix or b"")]
 
 
 def _catalog(api: Api, params: CatalogList) -> Needs:
@@ -186,6 +192,10 @@ METHOD_NEEDS: dict[str, NeedsRule] = {
     "kv.mput": lambda api, params: _keys(WRITE, api, params.keyspace, [*map(_written_prefix, params.items)]),
     "kv.scan": _range,
     "kv.delete_prefix": lambda api, params: [key_need(api, WRITE, params.keyspace, params.prefix)],
+    "kv.history": _history,
+    "kv.recover": _history,
+    "kv.erase": _history,
+    "kv.retain": lambda api, params: [key_need(api, ADMIN, params.keyspace)],
     "kv.watch": _range,
     "kv.conflicts": _conflicts,
     "kv.token": _always(),

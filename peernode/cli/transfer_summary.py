@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import time
+from collections import Counter
 from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
 from typing import TextIO
@@ -42,6 +43,8 @@ class TransferSummary:
         """Messages about the transfer as a whole, such as dropped attributes or omitted keyspaces."""
         self.extra_fields: dict[str, object] = {}
         """Additional fields for the JSON summary."""
+        self.history: Counter[str] | None = None
+        """If the transfer keeps the values that it replaces: the sum of the daemon's counts."""
 
     def add(self, items: Iterable[NewItem | Item]) -> None:
         for item in items:

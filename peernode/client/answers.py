@@ -15,6 +15,7 @@ from ..responses import (
     Conflicts,
     Forced,
     Health,
+    HistoryRecord,
     Info,
     Key,
     KeyLocation,
@@ -25,6 +26,7 @@ from ..responses import (
     Participant,
     PlacementMember,
     Primary,
+    Recovery,
     RosterMember,
     Seen,
     ServiceInstance,
@@ -45,9 +47,11 @@ __all__ = [
     "Clock",
     "Committed",
     "Conflicts",
+    "Erasure",
     "Event",
     "Forced",
     "Health",
+    "HistoryRecord",
     "Info",
     "Item",
     "Key",
@@ -62,6 +66,7 @@ __all__ = [
     "Place",
     "PlacementMember",
     "Primary",
+    "Recovery",
     "Reply",
     "RosterMember",
     "Seen",
@@ -75,6 +80,13 @@ __all__ = [
     "Undecided",
     "Voter",
 ]
+
+
+class Erasure(NamedTuple):
+    """How many earlier values `erase` has removed, and the members that could not be reached and still have them."""
+
+    erased: int
+    unreachable: list[str]
 
 
 class Item(NamedTuple):

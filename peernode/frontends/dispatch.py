@@ -25,6 +25,7 @@ from ..features.access.admin_calls import audited, is_administrative
 from ..features.access.user_requests import responder_for, with_private_request_id
 from ..features.conditional_params import ConditionalParams
 from ..features.conditions.methods import with_decider
+from ..features.history.writes import with_history
 from ..features.sharding.methods import with_shards
 from ..features.watch_names import following_name
 from ..limits import ECHOED_CHARS_MAX, MESSAGE_BYTES_MAX, UNNORMALIZED_CHARS_MAX
@@ -65,12 +66,13 @@ def load_method(name: str) -> MethodHandler:
     params_type = attrgetter(params)(module)
     if issubclass(params_type, ConditionalParams):
         function = with_decider(name, function)
+    sharded = None if spec.token_param is None else with_shards(name, function)
+    if "history" in params_type.__struct_fields__:
+        function, sharded = with_history(function), sharded and with_history(sharded)
     handler = (
         function
         if spec.token_param is None
-        else with_session(
-            function, spec.token_param, reads=spec.is_read_only, sharded=with_shards(name, function)
-        )
+        else with_session(function, spec.token_param, reads=spec.is_read_only, sharded=sharded)
     )
     if name == "kv.watch":
         handler = following_name(handler)

@@ -66,7 +66,7 @@ SIBLINGS_KEYSPACE = COUNTERS_KEYSPACE - 1
 """The reserved id of the internal keyspace for siblings: concurrent values that await resolution."""
 
 CONFLICT_LOG_KEYSPACE = COUNTERS_KEYSPACE - 2
-"""The reserved id of the internal keyspace for values that lost against concurrent writes."""
+"""The reserved id of the internal keyspace for values that lost against concurrent writes, or were replaced."""
 
 MEMBERS_KEYSPACE = COUNTERS_KEYSPACE - 3
 """The id of the internal keyspace for the rows of hashes, sets and sorted sets (see collections/layout.py)."""

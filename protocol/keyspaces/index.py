@@ -44,6 +44,7 @@ from .definitions import (
 )
 from .epochs import Epochs
 from .policies import LWW
+from .retention import RETENTION_PREFIX, RetentionRules
 from .shard_directory import NAME_PREFIX, PLACEMENT_PREFIX, PURGED_PREFIX, ShardDirectory
 from .voter_identity import VoterId
 
@@ -89,6 +90,7 @@ class Keyspaces:
         self.shard_directory = ShardDirectory()
         self.epochs = Epochs()
         self.users = UserDirectory()
+        self.retention = RetentionRules()
         self.completeness = StoreCompleteness()
         """The completeness of the store that holds the definitions.
 
@@ -103,13 +105,15 @@ class Keyspaces:
         """Record that a row of the system keyspace is corrupt, and return whether the node can run without it.
 
         It can run without a row that defines a user: logins are then suspended, but the node keeps its data. The
-        record of a leaf's uploads or connection is written again when the leaf connects.
+        record of a leaf's uploads or connection is written again when the leaf connects, and a rule of
+        `kv retain` keeps nothing until it is repaired.
         """
         if type(key) is not bytes:  # damage can change a column's type
             return False
         if is_access_key(key):
             self.users.apply_entry(key, None)
-        return is_access_key(key) or key.startswith(LEAF_ROW_PREFIX)
+        self.retention.apply_entry(key, b"")
+        return is_access_key(key) or key.startswith((LEAF_ROW_PREFIX, RETENTION_PREFIX))
 
     def apply_entry(self, key: bytes, value: bytes | None, timestamp: int = 0) -> None:
         """Update the index with the current value of a system keyspace key. None means a deleted key."""
@@ -119,6 +123,7 @@ class Keyspaces:
         if key.startswith(INTERNAL_KEY_PREFIX):
             self.epochs.apply_entry(key, value)
             self.users.apply_entry(key, value)
+            self.retention.apply_entry(key, value)
             self.shard_directory.apply_entry(key, value)
             if key.startswith((NAME_PREFIX, PLACEMENT_PREFIX, PURGED_PREFIX)):
                 keyspace = int.from_bytes(key[-ID_BYTES:], "big")

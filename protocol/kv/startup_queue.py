@@ -48,6 +48,7 @@ from ..recovery.first_sync import FirstSync
 from ..recovery.write_gate import WriteGate
 from ..replica.replica import Replica
 from ..types import Instant
+from .history.inputs import EraseHistory
 from .write_validation import DISK_FULL
 
 if TYPE_CHECKING:
@@ -136,7 +137,7 @@ class StartupQueue(Component):
 
     def gate(self, kind: type, handler: InputHandler) -> InputHandler:
         """Return the handler of an input type, wrapped to queue its requests if it is one of `GATED_REQUESTS`."""
-        return partial(self._admit, handler) if kind in GATED_REQUESTS else handler
+        return partial(self.admit, handler) if kind in GATED_REQUESTS else handler
 
     def try_open(self, turn: Turn) -> bool:
         """Return whether the startup wait has ended, so that `bypass_for_turn` takes effect."""
@@ -158,7 +159,8 @@ class StartupQueue(Component):
     def on_heartbeat(self, turn: Turn, link: PeerLink, heartbeat: Heartbeat) -> None:
         self.tick(turn)
 
-    def _admit(self, handler: InputHandler, turn: Turn, request: GatedRequest) -> None:
+    def admit(self, handler: InputHandler, turn: Turn, request: GatedRequest) -> None:
+        """Pass a request to `handler`, now or once the node is writable."""
         is_open = (
             self._is_writable and turn.now.mono_s >= self._first_sync.wait_until_s and not self._awaits_repair
         )
@@ -223,4 +225,4 @@ def _only_removes(request: GatedRequest) -> bool:
         case WriteMembers():
             return all(value is None for _, value, _ in request.changes)
         case _:
-            return isinstance(request, Delete)
+            return isinstance(request, Delete | EraseHistory)

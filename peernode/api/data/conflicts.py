@@ -40,7 +40,7 @@ class KvConflicts(Params, frozen=True):
     after_token: str | None = None
 
 
-class KvResolve(Params, frozen=True):
+class KvResolve(Params, frozen=True, omit_defaults=True):
     """Parameters of `kv.resolve`. Pass either `take`, the version to keep, or a new `value`."""
 
     key: bytes
@@ -49,6 +49,7 @@ class KvResolve(Params, frozen=True):
     value: bytes | None = None
     context: str | None = None
     after: str | None = None
+    history: bool = False
 
 
 class ResolveResponse(TypedDict):

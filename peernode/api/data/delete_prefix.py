@@ -3,22 +3,31 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from functools import partial
 from typing import Annotated, TypedDict
 
 import msgspec
+import trio
 
 from peernode.protocol.commit.request_types import TxnCommitted
 from peernode.protocol.errors import Outcome, RequestError
 from peernode.protocol.inputs import Assign, Delete, Transact, WriteKeys
 from peernode.protocol.keyspaces.definitions import DEFAULT_KEYSPACE, KeyspaceDefinition
 from peernode.protocol.keyspaces.policies import LWW
+from peernode.protocol.kv.history.own_rows import charged_bytes
 from peernode.protocol.kv.reads import ScanPage
-from peernode.protocol.limits import SCAN_ITEMS_MAX
+from peernode.protocol.limits import HISTORY_BYTES_MAX, SCAN_BYTES_MAX, SCAN_ITEMS_MAX
 from peernode.protocol.outcomes import Written
 
 from ..api import Api
 from ..rpc_types import Params, Responder
 from .txn import to_client_error
+
+TOO_MUCH_FOR_HISTORY = RequestError(
+    "too_large",
+    f"nothing was deleted, because the history cannot keep more than {HISTORY_BYTES_MAX >> 20} MiB of these keys",
+    "make a backup, and delete them with --no-history; or use a longer prefix",
+)
 
 
 class KvDeletePrefix(Params, frozen=True):
@@ -30,6 +39,7 @@ class KvDeletePrefix(Params, frozen=True):
     after: bytes | None = None
     limit: Annotated[int, msgspec.Meta(ge=1)] = SCAN_ITEMS_MAX
     after_token: str | None = None
+    history: bool = False
 
     def __post_init__(self) -> None:
         if not (self.prefix or self.all):
@@ -48,7 +58,18 @@ def delete_prefix(api: Api, params: KvDeletePrefix, respond: Responder[DeletePre
 
     def delete_page() -> None:
         queries, name = api.store.queries, params.keyspace
-        page = queries.scan(name, params.prefix, params.after, params.limit, api.now(), renders=False)
+        is_recorded = api.keeps_history or name in api.node.retention_rules
+        share = 2 if is_recorded else 1  # a transaction then checks each key too
+        limit = min(params.limit, SCAN_ITEMS_MAX // share)
+        page = queries.scan(
+            name,
+            params.prefix,
+            params.after,
+            limit,
+            api.now(),
+            renders=False,
+            bytes_max=SCAN_BYTES_MAX // share,
+        )
         if not isinstance(page, ScanPage):
             respond(page)
             return
@@ -66,7 +87,36 @@ def delete_prefix(api: Api, params: KvDeletePrefix, respond: Responder[DeletePre
 
         delete_keys(api, keyspace, keys, on_outcome)
 
-    api.when_durable(delete_page)
+    async def delete_if_history_has_room() -> None:
+        if await fits_into_history(api, params):
+            api.when_durable(delete_page)
+        else:
+            respond(TOO_MUCH_FOR_HISTORY)
+
+    if api.keeps_history and params.after is None:
+        api.runtime.start_task(delete_if_history_has_room)
+    else:
+        api.when_durable(delete_page)
+
+
+async def fits_into_history(api: Api, params: KvDeletePrefix) -> bool:
+    """Return whether this node could keep the values of all keys with the prefix. It reads no more than that."""
+    queries, size, after = api.store.queries, 0, None
+    keyspace = queries.resolve(params.keyspace)
+    while size <= HISTORY_BYTES_MAX:
+        page = queries.scan(params.keyspace, params.prefix, after, SCAN_ITEMS_MAX, api.now(), renders=False)
+        if (
+            isinstance(page, RequestError)
+            or isinstance(keyspace, RequestError)
+            or keyspace.rules.sibling_tag is not None
+        ):
+            return True
+        keep_ms = partial(api.node.history.keep_ms, keyspace.name, has_asked=True)
+        size += sum(charged_bytes(entry.key, entry.value) for entry in page.items if keep_ms(entry.key))
+        if (after := page.next) is None:
+            break
+        await trio.lowlevel.checkpoint()
+    return size <= HISTORY_BYTES_MAX
 
 
 def delete_keys(

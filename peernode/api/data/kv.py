@@ -77,6 +77,7 @@ class KvPut(Params, frozen=True, omit_defaults=True, rename={"lives": "while"}):
     silence_ms: Annotated[int, msgspec.Meta(ge=1, le=SILENCE_S_MAX * 1000)] | None = None
     context: str | None = None
     decide: Decide = None
+    history: bool = False
 
 
 class KvGet(Params, frozen=True):
@@ -98,6 +99,7 @@ class KvDelete(Params, frozen=True, omit_defaults=True):
     request_id: bytes | None = None
     after: str | None = None
     decide: Decide = None
+    history: bool = False
 
 
 class MputItem(Params, frozen=True):
@@ -116,6 +118,7 @@ class KvMput(Params, frozen=True, omit_defaults=True):
     after: str | None = None
     if_absent: bool = False
     decide: Decide = None
+    history: bool = False
 
 
 class KvMget(Params, frozen=True):

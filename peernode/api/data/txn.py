@@ -73,6 +73,7 @@ class TxnCommit(Params, frozen=True):
     request_id: bytes | None = None
     timeout_ms: Annotated[int, msgspec.Meta(ge=1, le=60_000)] = ACKS_WAIT_MS
     after: str | None = None
+    history: bool = False
 
 
 class CommitResponse(TypedDict):

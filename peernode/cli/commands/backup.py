@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import sys
-from collections import deque
+from collections import Counter, deque
 from collections.abc import Callable, Iterator
 from contextlib import closing, contextmanager, nullcontext
 from functools import partial
@@ -47,6 +47,7 @@ from ..formats.jsonl import (
 from ..formats.node_archive import is_node_archive
 from ..formats.restore_keyspaces import create_missing
 from ..global_options import Context, client_command
+from ..history_notices import NO_HISTORY, history_warnings, keeps_history
 from ..kept_databases import read_head, restorable_lines, save_database, save_sent_database
 from ..manual_restore import ManualRestore
 from ..output import printable
@@ -280,6 +281,7 @@ def cluster_clock(node: Client) -> Callable[[], float]:
 @client_command("restore")
 @click.argument("source", metavar="FILE|-", callback=argument_parsers.file_name)
 @click.option("--overwrite", is_flag=True, help="Also replace existing keys with their values from FILE.")
+@NO_HISTORY
 @click.option(
     "-k",
     "--keyspace",
@@ -308,6 +310,7 @@ def restore(
     context: Context,
     source: str,
     overwrite: bool,
+    no_history: bool,
     keyspace: str | None,
     prefix: str,
     identity: bool,
@@ -361,6 +364,7 @@ def restore(
             verify(source, file, rewind, time_ms)
         selection = Selection(node, keyspace, prefix)
         await_replica(node, context, selection, stats)
+        report.history = Counter() if overwrite and keeps_history(node, no_history=no_history) else None
         with (
             Channel(node.path, timeout_s=context.timeout_s) as channel,
             report.printing_skipped(context.output),
@@ -396,6 +400,7 @@ def restore(
                 )
             for torn in torn_keyspaces(trailer, keyspace):
                 report.skip(torn)
+    report.notes += history_warnings(report.history)
     unchanged = stats.live - report.count
     withheld = {name: restore.withheld for name, restore in manual.items() if restore.withheld}
     settled = sum(restore.settled for restore in manual.values())

@@ -21,6 +21,7 @@ from ..completion import KEYS
 from ..formats.directory import Skipped
 from ..formats.jsonl import BlobKey, CollectionPart
 from ..global_options import Context, client_command
+from ..history_notices import NO_HISTORY, keeps_history
 from ..output import printable
 from ..transfer_summary import TransferSummary
 from .kv_crud import KEYSPACE, read_value, sibling_json, value_cell
@@ -76,9 +77,16 @@ def list_conflicts(context: Context, prefix: str, keyspace: str | None) -> None:
     metavar="C",
     help="Resolve only the versions that `get --json` showed: pass its `context` field. Later versions are kept.",
 )
+@NO_HISTORY
 @KEYSPACE
 def resolve(
-    context: Context, key: str, value: str | None, take: str | None, seen: str | None, keyspace: str | None
+    context: Context,
+    key: str,
+    value: str | None,
+    take: str | None,
+    seen: str | None,
+    no_history: bool,
+    keyspace: str | None,
 ) -> None:
     """Resolve a conflict by choosing a version or a new value.
 
@@ -94,7 +102,10 @@ def resolve(
         )
     content = None if value is None else read_value(value)
     with context.connect() as node:
-        version = node.resolve(fsencode(key), content, take=take, keyspace=keyspace, context=seen)
+        history = bool(keeps_history(node, no_history=no_history))
+        version = node.resolve(
+            fsencode(key), content, take=take, keyspace=keyspace, context=seen, history=history
+        )
     context.output.result({**as_json("key", fsencode(key)), "version": version}, f"ok {version}", version)
 
 

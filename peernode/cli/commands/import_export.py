@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import sys
+from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import ExitStack, closing, contextmanager, nullcontext
 from functools import partial
@@ -41,6 +42,7 @@ from ..formats.jsonl import (
 )
 from ..formats.restore_keyspaces import create_missing
 from ..global_options import Context, client_command
+from ..history_notices import NO_HISTORY, history_warnings, keeps_history
 from ..output import Output, printable
 from ..transfer_summary import TransferSummary
 from .conflicts import fill_in_values
@@ -84,6 +86,7 @@ STRICT = click.option("--strict", is_flag=True, help="Exit with code 1 if anythi
 )
 @click.option("--dry-run", is_flag=True, help="Report what would be imported, without writing anything.")
 @STRICT
+@NO_HISTORY
 @KEYSPACE
 def import_keys(
     context: Context,
@@ -94,6 +97,7 @@ def import_keys(
     acks: int | None,
     dry_run: bool,
     strict: bool,
+    no_history: bool,
     keyspace: str | None,
 ) -> int:
     """Import keys from a directory or a file.
@@ -137,6 +141,8 @@ def import_keys(
             report.printing_skipped(context.output),
             progress(context.output, "importing", opened.length) as step,
         ):
+            if channel is not None and keeps_history(channel, no_history=no_history):
+                report.history = Counter()
             items = importable_items(opened, fsencode(prefix), report, step)
             shards: dict[str | None, int] = {None: 1}
             for target_keyspace, group in groupby(items, lambda each: each[0] or keyspace):
@@ -149,6 +155,7 @@ def import_keys(
                         shards[target_keyspace] = look_up_shard_count(context, target_keyspace)
                     batch = (item for _, item in group)
                     write_all(channel, batch, report, target_keyspace, acks, shards=shards[target_keyspace])
+    report.notes += history_warnings(report.history)
     report.show(context.output, sys.stdout)
     return report.exit_code(strict)
 
@@ -204,6 +211,7 @@ def write_all(
                     acks=acks,
                     if_absent=if_absent,
                     shards=shards,
+                    history=report.history,
                 ):
                     report.add(written)
             elif not is_collection:

@@ -6,6 +6,7 @@ import codecs
 import math
 import sys
 from base64 import b64decode, b64encode
+from collections import Counter
 from collections.abc import Iterator
 from contextlib import closing
 from dataclasses import dataclass, field
@@ -24,6 +25,7 @@ from ...text.terminal import truncate
 from .. import argument_parsers
 from ..completion import KEYS, KEYSPACES
 from ..global_options import Context, Duration, client_command
+from ..history_notices import NO_HISTORY, keeps_history, report_history
 from ..output import iso_time, one_line, printable
 
 if TYPE_CHECKING:
@@ -91,6 +93,7 @@ CELL_BYTES_MAX = 1000
     metavar="10s",
     help="With --while-alive, also hide the key on any node that has had no contact with this node for this long.",
 )
+@NO_HISTORY
 @KEYSPACE
 def set_key(
     context: Context,
@@ -105,6 +108,7 @@ def set_key(
     seen: str | None,
     while_alive: bool,
     silence: int | None,
+    no_history: bool,
     keyspace: str | None,
 ) -> None:
     """Set KEY to VALUE.
@@ -137,8 +141,10 @@ def set_key(
             keyspace=keyspace,
             silence_ms=silence,
             context=seen,
+            history=keeps_history(node, no_history=no_history),
             **({"while": "node"} if while_alive else {}),
         )
+    report_history(context, response.get("history"))
     context.output.result(
         {**as_json("key", fsencode(key)), **response}, f"ok {response['version']}", response["version"]
     )
@@ -266,6 +272,7 @@ def lookalike_hint(node: Client, key: bytes, keyspace: str | None) -> str:
     "--all", "is_all", is_flag=True, help="With --prefix, allow an empty KEY, which means every key."
 )
 @IF_VERSION
+@NO_HISTORY
 @KEYSPACE
 def delete_keys(
     context: Context,
@@ -273,9 +280,12 @@ def delete_keys(
     is_prefix: bool,
     is_all: bool,
     if_version: str | None,
+    no_history: bool,
     keyspace: str | None,
 ) -> int:
     """Delete keys.
+
+    The values stay in the history for 7 days, where `kv recover` finds them and `kv erase` removes them.
 
     Exits with code 3 if none of the keys existed. --prefix deletes the keys that `ls` lists, up to 1,000 at a time.
     If it is interrupted, run it again.
@@ -292,20 +302,40 @@ def delete_keys(
         raise click.UsageError(
             "an empty prefix would delete every key of the keyspace; to do that, add --all"
         )
-    if is_prefix:
-        with context.connect() as node:
-            deleted = sum(node.delete_prefix(fsencode(key), keyspace=keyspace, all=is_all) for key in keys)
-        context.output.result({"deleted": deleted}, f"deleted {deleted}")
-        return 0 if deleted else 3
-    params = {"if_version": if_version, "keyspace": keyspace, "acks_wait_ms": acks_wait_ms(context.timeout_s)}
     with context.connect() as node:
-        responses = node.call_many([("kv.delete", {"key": fsencode(key), **params}) for key in keys])
+        params: dict[str, Any] = {"keyspace": keyspace, "history": keeps_history(node, no_history=no_history)}
+        if is_prefix:
+            responses = [page for key in keys for page in delete_pages(node, fsencode(key), params)]
+        else:
+            params |= {"if_version": if_version, "acks_wait_ms": acks_wait_ms(context.timeout_s)}
+            responses = node.call_many([("kv.delete", {"key": fsencode(key), **params}) for key in keys])
+    deleted, history = 0, Counter[str]()
     for response in responses:
         if isinstance(response, PeernodeError):
             raise response
-    deleted = sum(response["deleted"] for response in responses)
-    context.output.result({"deleted": deleted}, f"deleted {deleted} of {len(keys)}")
+        deleted += response["deleted"]
+        history.update(response.get("history"))
+    text = f"deleted {deleted}" if is_prefix else f"deleted {deleted} of {len(keys)}"
+    context.output.result({"deleted": deleted, "kept": history["kept"]}, text)
+    report_history(context, history)
+    if history["kept"]:
+        options = ["--prefix"] * is_prefix + (["--keyspace", quote(keyspace)] if keyspace else [])
+        command = " ".join(
+            ["peernode kv erase", one_line(quote(keys[0])) if len(keys) == 1 else "KEY", *options]
+        )
+        kept = "the value is" if history["kept"] == 1 else f"{history['kept']} values are"
+        context.note(f"{kept} kept for `kv recover`; to erase: {command}")
     return 0 if deleted else 3
+
+
+def delete_pages(node: Client, prefix: bytes, params: dict[str, Any]) -> Iterator[Any]:
+    page = {"next": b""}
+    while page["next"] is not None:
+        yield (
+            page := node.call(
+                "kv.delete_prefix", prefix=prefix, all=True, after=page["next"] or None, **params
+            )
+        )
 
 
 @click.argument("prefix", default="", shell_complete=KEYS)

@@ -13,11 +13,12 @@ from ..global_options import Context, Duration, client_command, plain_group
 from .conflicts import list_conflicts, resolve
 from .import_export import export_keys, import_keys
 from .kv_crud import KEYSPACE, delete_keys, get_key, list_keys, set_key
+from .kv_history import erase, history, recover, retain
 
 
 @plain_group
 def kv() -> None:
-    """Read, write, import and export keys, and resolve conflicts."""
+    """Read, write, import and export keys, resolve conflicts, and undo changes."""
 
 
 @client_command("incr")
@@ -91,6 +92,10 @@ for command in (
     touch,
     list_conflicts,
     resolve,
+    history,
+    recover,
+    erase,
+    retain,
 ):
     kv.add_command(command)
 

@@ -14,6 +14,7 @@ from ...client.transaction import TransactionBuffer
 from ...text.json_bytes import as_json, jsonable
 from .. import argument_parsers
 from ..global_options import Context, client_command, client_group
+from ..history_notices import NO_HISTORY, keeps_history, report_history
 from ..output import format_age, printable
 from .kv_crud import REQUEST_ID
 
@@ -36,6 +37,7 @@ TRANSACTION_BYTES_MAX = 8 << 20
     help="Coordinated keyspace that contains the keys.",
 )
 @REQUEST_ID
+@NO_HISTORY
 def txn(
     context: Context,
     equal: tuple[str, ...],
@@ -45,6 +47,7 @@ def txn(
     deletes: tuple[str, ...],
     keyspace: str | None,
     request_id: str | None,
+    no_history: bool,
 ) -> None:
     """Write several keys of a coordinated keyspace atomically.
 
@@ -76,7 +79,7 @@ def txn(
     params = buffer.params()
     if request_id is not None:
         params["request_id"] = fsencode(request_id)
-    commit(context, params)
+    commit(context, params, no_history=no_history)
 
 
 @client_command("-")
@@ -115,9 +118,10 @@ def from_stdin(context: Context, keyspace: str | None) -> None:
     commit(context, {**TransactionBuffer("", context.timeout_s).params(), **params})
 
 
-def commit(context: Context, params: dict[str, Any]) -> None:
+def commit(context: Context, params: dict[str, Any], *, no_history: bool = False) -> None:
     with context.connect() as node:
-        result = node.commit(params)
+        result = node.call("txn.commit", **{"history": keeps_history(node, no_history=no_history)} | params)
+    report_history(context, result.get("history"))
     keys = (write["key"] for write in params.get("writes", ()))
     written = [as_json("key", key.encode() if isinstance(key, str) else key) for key in keys]
     versions = [{**key, "version": version} for key, version in zip(written, result["versions"], strict=True)]

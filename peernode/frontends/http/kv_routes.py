@@ -5,6 +5,7 @@ A key is a resource, its value is the body, and its version is the ETag (RFC 911
 
 from __future__ import annotations
 
+from collections import Counter
 from http import HTTPStatus
 from typing import Any
 
@@ -67,15 +68,34 @@ async def delete(api: Api, request: HttpRequest) -> HttpResponse:
 
 async def delete_prefix(api: Api, request: HttpRequest) -> HttpResponse:
     """Delete the keys that start with `prefix`, and return their number. An empty prefix needs `all`."""
-    params, deleted = params_of(request, "kv.delete_prefix"), 0
-    params["after_token"] = request.query.get("after", b"").decode(errors="replace")
-    page: dict[str, Any] = {"next": None}
-    while True:
-        page = await call_for(api, request, "kv.delete_prefix", params | {"after": page["next"]})
-        deleted += page["deleted"]
-        if page["next"] is None:
-            body = encode_json({"deleted": deleted, "token": page["token"]})
-            return HttpResponse(body, headers={"peernode-token": page["token"]})
+    return await run_all_pages(api, request, "kv.delete_prefix", "deleted")
+
+
+async def history(api: Api, request: HttpRequest) -> HttpResponse:
+    """List one page of the earlier values of a key or prefix. To get the next page, pass `next` as `after`."""
+    return HttpResponse(
+        encode_json(await call_for(api, request, "kv.history", params_of(request, "kv.history")))
+    )
+
+
+async def erase(api: Api, request: HttpRequest) -> HttpResponse:
+    """Erase the earlier values of a key or prefix, and return their number."""
+    return await run_all_pages(api, request, "kv.erase", "erased")
+
+
+async def run_all_pages(api: Api, request: HttpRequest, method: str, count: str) -> HttpResponse:
+    """Call a paged write until it has finished, and sum up its field `count`. The query's `after` is a token."""
+    params = params_of(request, method) | {
+        "after_token": request.query.get("after", b"").decode(errors="replace")
+    }
+    page: dict[str, Any] = {"next": b""}
+    total, history = 0, Counter[str]()
+    while (after := page.pop("next")) is not None:
+        page = await call_for(api, request, method, params | {"after": after or None})
+        total += page[count]
+        history.update(page.get("history"))
+    body = page | {count: total} | ({"history": dict(history)} if history else {})
+    return HttpResponse(encode_json(body), headers={"peernode-token": page["token"]})
 
 
 async def conflicts(api: Api, request: HttpRequest) -> HttpResponse:

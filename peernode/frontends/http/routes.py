@@ -72,7 +72,7 @@ QUERY_HELP = {"ask": "A metered member to include.", "prefix": "The beginning of
 FLAG_HELP = "A flag, whose value is ignored."
 BY_METHOD = ()
 """The needs of a route that touches only what its API method has checked."""
-WRITE_PARAMS = ("keyspace", "acks", "acks_wait_ms", "after")
+WRITE_PARAMS = ("keyspace", "acks", "acks_wait_ms", "after", "history")
 PAGE_PARAMS = ("keyspace", "prefix", "after", "limit")
 RPC_ROUTE = HttpRoute("POST", "/v1/rpc/{method}", rpc_routes.rpc, body_type=JSON, needs=BY_METHOD)
 ROUTES = (
@@ -134,7 +134,25 @@ ROUTES = (
         kv_routes.delete_prefix,
         JSON,
         "kv.delete_prefix",
-        ("keyspace", "prefix", "all", "after"),
+        ("keyspace", "prefix", "all", "after", "history"),
+        needs=BY_METHOD,
+    ),
+    HttpRoute(
+        "GET",
+        "/v1/history",
+        kv_routes.history,
+        JSON,
+        "kv.history",
+        (*PAGE_PARAMS, "key", "since_ms"),
+        needs=BY_METHOD,
+    ),
+    HttpRoute(
+        "DELETE",
+        "/v1/history",
+        kv_routes.erase,
+        JSON,
+        "kv.erase",
+        ("keyspace", "key", "prefix", "after"),
         needs=BY_METHOD,
     ),
     HttpRoute(
@@ -159,7 +177,7 @@ ROUTES = (
         kv_routes.resolve,
         JSON,
         "kv.resolve",
-        ("keyspace", "take", "context"),
+        ("keyspace", "take", "context", "history"),
         BYTES,
         needs=key_write,
     ),
