@@ -99,7 +99,7 @@ METHOD_TABLE = {
     "kv.mget": READ.handled_by("api.data.kv.mget", sharded="multi_key.mget"),
     "kv.scan": PAGE.handled_by("api.data.scan.scan", sharded="multi_key.scan"),
     "kv.delete_prefix": WRITE.handled_by(
-        "api.data.delete_prefix.delete_prefix", token_param="after_token", sharded="multi_key.delete_prefix"
+        "features.delete_prefix.delete_prefix", token_param="after_token", sharded="multi_key.delete_prefix"
     ),
     "kv.history": PAGE.handled_by("features.history.methods.history"),
     "kv.recover": WRITE.handled_by("features.history.recovery.recover", token_param="after_token"),

@@ -316,9 +316,9 @@ def delete_keys(
         deleted += response["deleted"]
         history.update(response.get("history"))
     text = f"deleted {deleted}" if is_prefix else f"deleted {deleted} of {len(keys)}"
-    context.output.result({"deleted": deleted, "kept": history["kept"]}, text)
+    context.output.result({"deleted": deleted}, text)
     report_history(context, history)
-    if history["kept"]:
+    if history["kept"] and not context.output.is_json:
         options = ["--prefix"] * is_prefix + (["--keyspace", quote(keyspace)] if keyspace else [])
         command = " ".join(
             ["peernode kv erase", one_line(quote(keys[0])) if len(keys) == 1 else "KEY", *options]

@@ -93,7 +93,8 @@ def recover(
             dry_run=dry_run,
             keyspace=keyspace,
         )
-    recovered, skipped, failed = result["recovered"], result["skipped"], result["failed"]
+    recovered = result["recovered"]
+    skipped, failed = result["skipped"], result["failed"]
     if not (recovered or skipped or failed or warnings):
         raise NotFound(
             f"there is no earlier value of {key!r} to bring back", hint="see `peernode kv history`"
@@ -158,7 +159,7 @@ def erase(context: Context, key: str, is_prefix: bool, keyspace: str | None) -> 
 def retain(
     context: Context, prefix: str | None, duration: int | None, remove: bool, keyspace: str | None
 ) -> None:
-    """Keep the replaced values under PREFIX for DURATION, whoever writes them. Without arguments, list the rules.
+    """Keep the replaced values under PREFIX for DURATION, for all writers. Without arguments, list the rules.
 
     A rule applies to the socket and HTTP, but not to Redis. The longest prefix wins, and 0 keeps nothing.
 

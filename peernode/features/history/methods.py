@@ -143,11 +143,8 @@ def erase(api: Api, params: KeyRangeParams, respond: Responder[EraseResponse]) -
 
 def retain(api: Api, params: KvRetain, respond: Responder[RetainResponse]) -> None:
     """Set or remove the rule of a prefix, and list the rules of the keyspace."""
-    name, prefix, all_rules = (
-        api.node.canonical_keyspace_name(params.keyspace),
-        params.prefix,
-        api.node.retention_rules,
-    )
+    name, prefix = api.node.canonical_keyspace_name(params.keyspace), params.prefix
+    all_rules = api.node.retention_rules
 
     def list_rules(outcome: object = None) -> None:
         rules = sorted(all_rules.get(name, {}).items())

@@ -174,7 +174,8 @@ class RecordedRequest:
 
     def _guards_for(self, transact: Transact) -> tuple[tuple[Expect, ...], Olds]:
         """Return the checks that tie the recorded writes of a transaction to the entries of the local replica."""
-        queries, guards, olds = self._api.store.queries, [], Olds()
+        queries = self._api.store.queries
+        guards, olds = [], Olds()
         for write in transact.writes:
             keyspace = queries.resolve(write.keyspace)
             if isinstance(keyspace, RequestError) or not self._api.node.history.keep_ms(

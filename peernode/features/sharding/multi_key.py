@@ -19,12 +19,12 @@ from peernode.protocol.limits import SCAN_BYTES_MAX, SCAN_ITEMS_MAX
 
 from ...api.api import Api
 from ...api.data.conflicts import KvConflicts, read_conflicts_page
-from ...api.data.delete_prefix import KvDeletePrefix
 from ...api.data.kv import KvMget, KvMput, ListedKey, MgetResponse, MissingKey, MputResponse
 from ...api.data.scan import KvScan, ScanResponse
 from ...api.rpc_types import Responder
 from ...api.subscriptions import NotificationSink
 from ...responses import Conflicts, Undecided
+from ..delete_prefix import KvDeletePrefix
 from .routing import shards_of
 from .sessions import ShardedRequest
 

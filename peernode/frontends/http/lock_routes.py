@@ -45,7 +45,8 @@ async def wait_for_lock(api: Api, request: HttpRequest, params: dict[str, Any]) 
 
     The response has `waited_ms`, by which the lease began later than the HTTP request.
     """
-    began_s, waiting, has_left = trio.current_time(), dict[str, object](), trio.Event()
+    began_s, has_left = trio.current_time(), trio.Event()
+    waiting: dict[str, object] = {}
     watcher = NotificationSink(lambda *_: False)
     watcher.on_hang_up[has_left] = has_left.set
     request.sinks.append(watcher)

@@ -19,9 +19,9 @@ from peernode.protocol.kv.reads import ScanPage
 from peernode.protocol.limits import HISTORY_BYTES_MAX, SCAN_BYTES_MAX, SCAN_ITEMS_MAX
 from peernode.protocol.outcomes import Written
 
-from ..api import Api
-from ..rpc_types import Params, Responder
-from .txn import to_client_error
+from ..api.api import Api
+from ..api.data.txn import to_client_error
+from ..api.rpc_types import Params, Responder
 
 TOO_MUCH_FOR_HISTORY = RequestError(
     "too_large",
@@ -101,7 +101,8 @@ def delete_prefix(api: Api, params: KvDeletePrefix, respond: Responder[DeletePre
 
 async def fits_into_history(api: Api, params: KvDeletePrefix) -> bool:
     """Return whether this node could keep the values of all keys with the prefix. It reads no more than that."""
-    queries, size, after = api.store.queries, 0, None
+    queries = api.store.queries
+    size, after = 0, None
     keyspace = queries.resolve(params.keyspace)
     while size <= HISTORY_BYTES_MAX:
         page = queries.scan(params.keyspace, params.prefix, after, SCAN_ITEMS_MAX, api.now(), renders=False)
