@@ -21,6 +21,11 @@ KEY_ROWS_MAX = 2048
 """The most rows of one key that are sent together, such as those of a counter that many leaves increment."""
 BATCH_BYTES = 128 * 1024
 """The size at which a batch of uploaded or downloaded rows is full. A slow link transfers it in a few seconds."""
+LINEAGES_KEPT = 16
+"""The most writer ids (one for each start of a leaf) that the record of a leaf's upload progress keeps.
+
+Only a restored or cloned leaf needs any but the latest id.
+"""
 
 Position = tuple[KeyBytes, Counter, KeyBytes]
 """The position of a row in the order in which leaves and members compare rows.
@@ -165,13 +170,16 @@ class Upload(Message, frozen=True):
 class Push(Message, frozen=True, tag=3):
     """A batch of a leaf's unsent writes, up to the one numbered (`lineage`, `seq`).
 
-    `is_last` means that no further row is waiting.
+    `is_last` means that no further row is waiting. `passed` has the last write of each earlier writer id that the
+    batch goes past. No upload names an id whose rows have all been replaced, but an older copy of the leaf's disk
+    still has those rows, and must learn that they are no longer unsent.
     """
 
     uploads: Annotated[list[Upload], msgspec.Meta(max_length=PUSH_ROWS)]
     lineage: Counter
     seq: Counter
     is_last: bool
+    passed: Annotated[list[tuple[Counter, Counter]], msgspec.Meta(max_length=LINEAGES_KEPT)] = []
 
 
 class Compared(Message, frozen=True, tag=4):

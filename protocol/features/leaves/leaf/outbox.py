@@ -9,7 +9,6 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator
 from itertools import chain, islice, takewhile
-from typing import TYPE_CHECKING
 
 from msgspec.structs import replace
 
@@ -25,13 +24,10 @@ from ....replica.store import Origin, Store
 from ....replica.write_provenance import pack_source
 from ....types import FullKey
 from ..blobs import without_superseded_blob
-from ..messages import BATCH_BYTES, KEY_ROWS_MAX, PUSH_ROWS, Progress, Push, Row, Upload
+from ..messages import BATCH_BYTES, KEY_ROWS_MAX, LINEAGES_KEPT, PUSH_ROWS, Progress, Push, Row, Upload
 from ..ranges import Ranges, is_local_key
 from ..rows import HIDDEN_KEYSPACES, has_hidden_rows, hidden_prefix, hidden_rows, owner_of
 from ..validation import latest_timestamp
-
-if TYPE_CHECKING:
-    pass
 
 SCANNED_ROWS_MAX = 2048
 """The most rows that one search for unsent rows reads. Most of them may be local ones, which are not uploaded."""
@@ -232,7 +228,12 @@ class Outbox:
             return None, {}, has_more
         # A staged refresh may have replaced a write that is therefore never sent.
         is_last = not (has_more or self._replica.has_staged or self._store.seqs(self.parking_origin, 0, 1))
-        return Push(uploads, *last, is_last), {}, has_more
+        passed = [
+            (lineage, self._replica.versions.staged_head((self._me, lineage)))
+            for lineage in self._lineages_from(self.reached[0])
+            if lineage < last[0]
+        ]
+        return Push(uploads, *last, is_last, passed[-LINEAGES_KEPT:]), {}, has_more
 
     def has_unsent_after(self, timestamp: int) -> bool:
         """Return whether one of the next rows to upload is later than `timestamp`, and not retracted."""
@@ -275,13 +276,12 @@ class Outbox:
         return takewhile(lambda entry: entry.origin != parking, self._written_after(*self._skipped))
 
     def _written_after(self, first: int, seq: int) -> Iterator[Entry]:
-        lineages = [
-            lineage
-            for node, lineage in self._replica.versions.staged_coverage
-            if node == self._me and lineage >= first
-        ]
-        for lineage in sorted(lineages):
+        for lineage in self._lineages_from(first):
             yield from self._store.by_origin((self._me, lineage), seq if lineage == first else 0, corrupt=[])
+
+    def _lineages_from(self, first: int) -> list[int]:
+        origins = self._replica.versions.staged_coverage
+        return sorted(lineage for node, lineage in origins if node == self._me and lineage >= first)
 
     def _needs_upload(self, entry: Entry) -> bool:
         return self._is_mirrored(entry) and not (entry.keyspace == COUNTERS_KEYSPACE and entry.value is None)

@@ -19,6 +19,7 @@ from ....replica.store import Origin
 from ....store_wiring import StoreComponents
 from ....types import FullKey, NodeId
 from ..bridge_values import is_bridge_write
+from ..messages import Row
 from ..ranges import is_within
 from ..rows import is_later, owner_of, values_of
 from .mirror import Mirror
@@ -165,15 +166,21 @@ class Resupply:
     def _may_retry(self, refusal: Refusal) -> bool:
         """Return whether a refused write should be uploaded again now.
 
-        One that is older than the member's newest purged tombstone is not, because it could undo that delete.
+        One that is older than the member's newest purged tombstone is not, because it could undo that delete. The
+        timestamp of a doubtful row does not show its age, so any purged delete may be the reason for its absence.
         """
         is_due = self._state.is_regranted or self._retries_all
         is_granted = refusal.enrollment == self._state.enrollment and self._mirror.ranges.may_write(
             refusal.owner
         )
-        is_recent = all(row.hlc > self._horizons.get(row.full_key[0], 0) for row in refusal.rows)
+        is_recent = not any(self._may_be_purged(refusal, row) for row in refusal.rows)
         # Increments would count nowhere without their counter.
         has_key = any(not row.hidden_keyspace for row in refusal.rows) or not refusal.increments
         return (
             is_due and is_granted and is_recent and (has_key or self._root.replica.exists(refusal.owner, 0))
         )
+
+    def _may_be_purged(self, refusal: Refusal, row: Row) -> bool:
+        horizon = self._horizons.get(row.full_key[0], 0)
+        is_missing = refusal.is_doubtful and self._root.replica.newest(row.full_key) is None
+        return horizon >= row.hlc or (horizon > 0 and is_missing)

@@ -17,12 +17,12 @@ from msgspec.structs import replace
 
 from ....access.directory import User
 from ....access.rows import is_access_key
-from ....clock import AHEAD_MAX_MS, SUSPECT_MS, timestamp_ms
+from ....clock import AHEAD_MAX_MS, SUSPECT_MS, floor_at, timestamp_ms
 from ....core.completeness import Completeness
 from ....core.component import Component, InputHandler
 from ....core.turn import Turn
 from ....errors import DECODE_ERRORS, RequestError
-from ....keyspaces.definitions import INTERNAL_KEY_PREFIX, SYSTEM_KEYSPACE
+from ....keyspaces.definitions import INTERNAL_KEY_PREFIX, SIBLINGS_KEYSPACE, SYSTEM_KEYSPACE
 from ....lifecycle.login_gate import LoginGate
 from ....outcomes import Done
 from ....replica.store import CorruptRow
@@ -399,13 +399,8 @@ class Gateway(Component):
         session.ranges = Ranges(ranges)
         session.progress = progress
         session.presence = self._presences.begin(client, user.name, request.run, session.silence_ms, turn.now)
-        keyspaces, purged = (
-            {*HIDDEN_KEYSPACES, *(key_range.keyspace for key_range in ranges)},
-            self._replica.horizons.by_keyspace,
-        )
-        horizons = {
-            keyspace: purged[keyspace].timestamp for keyspace in sorted(keyspaces) if keyspace in purged
-        }
+        keyspaces = sorted({*HIDDEN_KEYSPACES, *(key_range.keyspace for key_range in ranges)})
+        horizons = {keyspace: self._newest_purged_delete(keyspace) for keyspace in keyspaces}
         session.opened = Opened(user.name, ranges, session.unreplicated, progress, horizons)
         self._subscriptions.add(session)
         others = list(self._by_client[client])
@@ -417,6 +412,17 @@ class Gateway(Component):
         if not self._root.disk.state.unwritable_reason:
             self._presences.write(turn, client, self._unwritten.pop(client))
         return OPEN_COST + self._compare_origins(session, request.origins)
+
+    def _newest_purged_delete(self, keyspace: int) -> int:
+        """Return the timestamp up to which an upload to a keyspace could undo a purged delete, or 0.
+
+        The GC horizon of keys with siblings has no timestamp, so the time of their latest purged delete stands in.
+        """
+        has_siblings = self._root.keyspaces.holds_siblings(keyspace)
+        horizon = self._replica.horizons.by_keyspace.get(SIBLINGS_KEYSPACE if has_siblings else keyspace)
+        if horizon is None:
+            return 0
+        return floor_at(horizon.dead_since_ms) if has_siblings else horizon.timestamp
 
     def _compare_origins(self, session: Session, origins: HeldOrigins) -> int:
         versions = self._replica.versions

@@ -26,14 +26,9 @@ from ....replica.store import Origin
 from ....store_wiring import StoreComponents
 from ....types import FullKey, NodeId
 from ....wire.fields import Head
-from ..messages import Message, Progress, encode
+from ..messages import LINEAGES_KEPT, Message, Progress, encode
 
 RECEIPT_PREFIX = b"\0leaf-receipt"
-LINEAGES_KEPT = 16
-"""The most writer ids (one for each start of a leaf) that the record of a leaf's upload progress keeps.
-
-Only a restored or cloned leaf needs any but the latest id.
-"""
 
 
 class Receipt(Message, frozen=True):
