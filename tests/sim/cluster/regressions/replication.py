@@ -8,7 +8,9 @@ from itertools import combinations
 from pytest import MonkeyPatch
 
 from peernode.protocol.antientropy.chunk_merger import EntryMerger
-from peernode.protocol.inputs import Put, Received, Tick
+from peernode.protocol.collections import packed
+from peernode.protocol.collections.layout import CollectionKind
+from peernode.protocol.inputs import Put, Received, Tick, WriteMembers
 from peernode.protocol.keyspaces.definitions import DEFAULT_KEYSPACE, SYSTEM_KEYSPACE
 from peernode.protocol.replica.vector_checkpoints import CHECKPOINT_KEY_PREFIX
 
@@ -57,17 +59,32 @@ def written_during_a_sync() -> None:
 
 
 def restarted_with_a_slow_clock() -> None:
-    """A node restarts with a clock that its time service has set back, and writes."""
+    """A node restarts with a clock that its time service has set back, and replaces a set.
+
+    The set's newest row is later than its entry, and only the stored clock shows that.
+    """
     cluster = ScriptedCluster(2)
     a, _ = cluster.nodes
-    cluster.put(a, b"before")
+
+    def add(name: bytes, *, replace: bool = False) -> None:
+        changes = ((name, b"", 0),)
+        cluster.handle(
+            a, WriteMembers(ignore, DEFAULT_KEYSPACE, KEY, CollectionKind.SET, changes, replace=replace)
+        )
+
+    add(b"first")
+    cluster.advance(1)
+    add(b"second")
     cluster.advance(1)
     cluster.crash(a)
     a.skew_ms -= 4000
     a.is_synchronized = True
     cluster.boot(a)
-    cluster.put(a)
+    add(b"only", replace=True)
     cluster.heal()
+    for host in cluster.nodes:
+        names = set(packed.decode(cluster.value(host)))
+        require(names == {b"only"}, f"S5: {host.name} keeps {names} of a set that was replaced")
 
 
 def crashed_after_an_ack_from_memory() -> None:

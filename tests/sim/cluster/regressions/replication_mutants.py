@@ -35,7 +35,7 @@ def sync_adopts_current_vector(patch):
     wrap(patch, ChunkMerger, "_complete", complete)
 
 
-@caught_by(replication.restarted_with_a_slow_clock, "H1")
+@caught_by(replication.restarted_with_a_slow_clock, "S5")
 def restart_forgets_clock(patch):
     """The hybrid logical clock forgets all issued and observed timestamps at a restart."""
     after_init(patch, Node, lambda node: setattr(node.components.clock, "last", 0))
