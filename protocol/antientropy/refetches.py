@@ -135,7 +135,7 @@ class CompletedRefetches:
 def list_held_above(store: Store, origins: Iterable[Origin], hlc: int) -> tuple[ManifestPart, ...]:
     """List the stored entries later than `hlc`, which a peer can skip in a repeated fetch (`Pull.held`)."""
     starts = {origin: _seq_before(store, origin, hlc) for origin in origins}
-    return list_held(store, {origin: seq for origin, seq in starts.items() if seq is not None})
+    return list_held(store.seqs, {origin: seq for origin, seq in starts.items() if seq is not None})
 
 
 def _seq_before(store: Store, origin: Origin, hlc: int) -> int | None:

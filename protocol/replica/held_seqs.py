@@ -9,7 +9,7 @@ manifest.
 from __future__ import annotations
 
 from bisect import bisect_right
-from collections.abc import Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from itertools import accumulate, pairwise
 
 from ..core.rows import Entry
@@ -18,7 +18,7 @@ from ..types import NodeId
 from ..wire.fields import COUNTER_MAX
 from .manifest import ORIGIN_COST_SEQS
 from .messages import ManifestPart
-from .store import Origin, Store
+from .store import Origin
 
 
 class HeldSeqs:
@@ -31,14 +31,19 @@ class HeldSeqs:
         return bool(self._bounds) and bisect_right(self._bounds.get(entry.origin, ()), entry.seq) % 2 == 1
 
 
-def list_held(store: Store, heads: Mapping[Origin, int]) -> tuple[ManifestPart, ...]:
-    """Return the ranges of the stored sequence numbers beyond `heads`, as far as the limits allow."""
+def list_held(
+    seqs_of: Callable[[Origin, int, int], list[int]], heads: Mapping[Origin, int]
+) -> tuple[ManifestPart, ...]:
+    """Return the ranges of the sequence numbers beyond `heads`, as far as the limits allow.
+
+    `seqs_of` is called like `Store.seqs`.
+    """
     parts = []
     seqs_left, bounds_left = HELD_SEQS_MAX, HELD_BOUNDS_MAX
     for origin, head in sorted(heads.items()):
         if min(seqs_left, bounds_left) <= 0:
             break
-        seqs = store.seqs(origin, head, seqs_left)
+        seqs = seqs_of(origin, head, seqs_left)
         seqs_left -= len(seqs) + ORIGIN_COST_SEQS
         if bounds := _bounds_of(seqs)[: bounds_left // 2 * 2]:
             bounds_left -= len(bounds) + ORIGIN_COST_SEQS

@@ -15,12 +15,12 @@ from collections.abc import Callable
 from ..collections.layout import is_converted, row_kind
 from ..core.rows import Entry
 from ..core.turn import Turn
-from ..keyspaces.definitions import MEMBERS_KEYSPACE
+from ..keyspaces.definitions import INTERNAL_KEYSPACES, MEMBERS_KEYSPACE
 from .entry import is_zero_based_counter
 from .gc_horizon import GcHorizons
 from .observers import MergeObserver
 from .record_table import RecordTable
-from .store import Store
+from .store import Origin, Store
 from .version_vector import VersionVector
 from .write_provenance import SourceIndex, is_copy, original_dot, pack_source
 
@@ -30,15 +30,17 @@ UNCOVERED_WRITE_RECORD = "uncovered"
 class UncoveredWrites(MergeObserver):
     """Stores the dots of the writes that one store has replaced before its version vector covered them.
 
-    It tracks the writes to `lww` keys, to collections and to the placeholders of keys with siblings.
+    It tracks the writes to `lww` keys, to collections and to the placeholders of keys with siblings. That includes
+    those of an unknown keyspace, whose name may be among the writes that are missing.
     """
 
     def __init__(
-        self, store: Store, versions: VersionVector, horizons: GcHorizons, is_lww: Callable[[int], bool]
+        self, store: Store, versions: VersionVector, horizons: GcHorizons, has_voters: Callable[[int], bool]
     ) -> None:
+        self._store = store
         self._versions = versions
         self._horizons = horizons
-        self._is_lww = is_lww
+        self._has_voters = has_voters
         self._sources = SourceIndex()
         self.dots = RecordTable(store, UNCOVERED_WRITE_RECORD, lambda dot, _: self._is_covered(dot))
 
@@ -56,6 +58,13 @@ class UncoveredWrites(MergeObserver):
         if not any(self.dots.get(dot) is not None for dot in (_dot_of(entry), original_dot(entry))):
             return False
         return not self._horizons.collection_rules.keeps_live_members(entry)
+
+    def seqs(self, origin: Origin, after_seq: int, limit: int) -> list[int]:
+        """Return what `Store.seqs` does, including the sequence numbers of the writes that were replaced."""
+        tag = pack_source(origin, 0)
+        dots = self._store.records_after(UNCOVERED_WRITE_RECORD, tag + after_seq.to_bytes(8, "big"), limit)
+        replaced = (int.from_bytes(dot.removeprefix(tag), "big") for dot in dots if dot.startswith(tag))
+        return sorted({*replaced, *self._store.seqs(origin, after_seq, limit)})[:limit]
 
     def on_displaced(self, old: Entry, new: Entry | None) -> None:
         self._remember(old)
@@ -75,7 +84,9 @@ class UncoveredWrites(MergeObserver):
     def _is_tracked(self, entry: Entry) -> bool:
         if entry.value is None or entry.is_deleted_counter:
             return False
-        return entry.keyspace == MEMBERS_KEYSPACE or entry.is_versioned or self._is_lww(entry.keyspace)
+        if entry.keyspace in INTERNAL_KEYSPACES:
+            return entry.keyspace == MEMBERS_KEYSPACE
+        return not self._has_voters(entry.keyspace)
 
     def _is_covered(self, dot: bytes) -> bool:
         coverage = self._versions.staged_coverage

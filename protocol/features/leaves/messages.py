@@ -11,6 +11,7 @@ from ...access.rights import Level
 from ...core.rows import Entry
 from ...limits import KEY_BYTES_MAX, MEMBER_ROW_BYTES_MAX, ORIGINS_MAX
 from ...replica.entry import ROW_OVERHEAD_BYTES
+from ...replica.messages import ManifestPart
 from ...replica.write_provenance import SOURCE_BYTES_MAX
 from ...types import FullKey, NodeId
 from ...wire.fields import Counter, Head, Id32, KeyBytes, Timestamp
@@ -298,6 +299,9 @@ class Update(Message, frozen=True):
     lists the writers whose last writes the members have lost for good, each with the highest sequence number that the
     leaf holds. `time_ms` is the member's cluster time, or 0 if the update has no response. `is_time_stale` means that
     this time is behind the member's own timestamps. `clock` accompanies the time.
+
+    `stranded` accompanies `ended`. It lists the writes of those writers that the member has had although they lie
+    beyond its heads, encoded as in replica/held_seqs.py.
     """
 
     rows: list[Row]
@@ -312,6 +316,7 @@ class Update(Message, frozen=True):
     is_time_stale: bool = False
     standing: Standing | None = None
     clock: ClockState | None = None
+    stranded: tuple[ManifestPart, ...] = ()
 
 
 Request = Open | Pull | Push | Compared | Ask

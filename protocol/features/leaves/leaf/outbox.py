@@ -19,6 +19,7 @@ from ....hybrid_clock import HybridClock
 from ....keyspaces.definitions import COUNTERS_KEYSPACE, MEMBERS_KEYSPACE, SIBLINGS_KEYSPACE
 from ....kv.counters.layout import increment_key
 from ....kv.counters.sums import SEQ_BYTES
+from ....replica.held_seqs import HeldSeqs
 from ....replica.replica import Replica
 from ....replica.store import Origin, Store
 from ....replica.write_provenance import pack_source
@@ -56,6 +57,8 @@ class Outbox:
         """The connected member's version vector: up to which sequence number it has seen each writer's entries."""
         self.ended_heads: dict[Origin, int] = {}
         """For each writer whose last writes the members have lost, the highest sequence number that this leaf has."""
+        self.stranded = HeldSeqs()
+        """The writes of those writers that the member has had, although they lie beyond its version vector."""
         self.reached: Dot = (0, 0)
         self.drained: Dot = (0, 0)
         self._skipped: Dot = (0, 0)
@@ -96,11 +99,11 @@ class Outbox:
         """Return whether the member has had an entry, so that the member's state of that key is the newer one."""
         if entry.node == self._me:
             return (entry.lineage, entry.seq) <= self._skipped
-        return entry.seq <= self.member_heads.get(entry.origin, 0)
+        return entry.seq <= self.member_heads.get(entry.origin, 0) or self.stranded.includes(entry)
 
     def is_lost(self, entry: Entry) -> bool:
         """Return whether an entry was written by a member, and the members have all lost it since."""
-        return self.member_heads.get(entry.origin, 0) < entry.seq <= self.ended_heads.get(entry.origin, 0)
+        return entry.seq <= self.ended_heads.get(entry.origin, 0) and not self.is_seen(entry)
 
     def is_waiting(self, entry: Entry) -> bool:
         return entry.node == self._me and not self.is_seen(entry) and self._needs_upload(entry)

@@ -84,7 +84,8 @@ class Resupply:
         for entry in filter(self._root.replica.is_newest, rows):
             is_named = entry.value is not None or entry.keyspace not in (COUNTERS_KEYSPACE, SIBLINGS_KEYSPACE)
             owner = self._outbox.find_owner(entry, owners, self._mirror.ranges) if is_named else None
-            if owner is not None and self._mirror.may_supply(owner, entry):
+            is_stranded = self._outbox.stranded.includes(entry)
+            if owner is not None and not is_stranded and self._mirror.may_supply(owner, entry):
                 self._outbox.requeue(turn, entry, is_unseen=True)
         self._supplied[origin] = rows[-1].seq if rows else self._lost_until()[origin]
         if self._state.rolled_back and self.lost_origin is None:

@@ -17,6 +17,7 @@ from ....core.durability_queue import AwaitedCommit
 from ....core.turn import Turn
 from ....errors import DECODE_ERRORS, RequestError
 from ....limits import ORIGINS_MAX
+from ....replica.held_seqs import HeldSeqs
 from ....replica.messages import as_vector
 from ....store_wiring import StoreComponents
 from ....types import CommitNumber, FullKey, NodeId
@@ -243,6 +244,7 @@ class Uplink(Component):
     def _on_connected(self, turn: Turn, connected: links.UplinkConnected) -> None:
         self._connection = connection = Connection(connected.link, connected.member, connected.cluster)
         self._outbox.member_heads, self._outbox.ended_heads = {}, {}
+        self._outbox.stranded = HeldSeqs()
         connection.send(turn, Open(self._root.identity.lineage, self._origins(), self._state.reached))
 
     def _on_down(self, turn: Turn, down: links.LeafLinkDown) -> None:
@@ -385,6 +387,8 @@ class Uplink(Component):
         connection.half_synced = update.half_synced
         for known, told in ((outbox.member_heads, heads), (outbox.ended_heads, as_vector(update.ended))):
             known |= {origin: max(head, known.get(origin, 0)) for origin, head in told.items()}
+        if update.ended:
+            outbox.stranded = HeldSeqs(update.stranded)
         if update.has_missed:
             connection.missed += 1
             connection.lose_track()

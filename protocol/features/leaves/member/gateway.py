@@ -25,7 +25,8 @@ from ....errors import DECODE_ERRORS, RequestError
 from ....keyspaces.definitions import INTERNAL_KEY_PREFIX, SIBLINGS_KEYSPACE, SYSTEM_KEYSPACE
 from ....lifecycle.login_gate import LoginGate
 from ....outcomes import Done
-from ....replica.store import CorruptRow
+from ....replica.held_seqs import list_held
+from ....replica.store import CorruptRow, Origin
 from ....store_wiring import StoreComponents
 from ....types import CommitNumber, Instant, LinkId, NodeId
 from ...blobs.catalog import BlobCatalog
@@ -428,6 +429,7 @@ class Gateway(Component):
         versions = self._replica.versions
         session.leaf_heads = {}
         session.ended = []
+        gaps: dict[Origin, int] = {}
         for node, lineage, head, max_seq in origins:
             origin = NodeId(node), lineage
             if origin in versions.vector:
@@ -435,7 +437,12 @@ class Gateway(Component):
                 session.sent_heads.setdefault(origin, 0)
             if max_seq > versions.staged_head(origin) and self._receipts.has_ended(origin):
                 session.ended.append((node, lineage, max_seq))
-        return len(origins)
+                if origin in versions.vector:
+                    gaps[origin] = versions.vector[origin]
+                    if head >= gaps[origin]:  # the digests show if the leaf lacks a row beyond the gap
+                        session.leaf_heads[origin] = max_seq
+        session.stranded = list_held(self._replica.uncovered_writes.seqs, gaps)
+        return len(origins) + sum(sum(part.deltas[1::2]) for part in session.stranded)
 
     def _pull(self, turn: Turn, session: Session, pull: Pull) -> int:
         span = pull.keyspace, pull.prefix

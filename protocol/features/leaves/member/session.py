@@ -9,7 +9,7 @@ from typing import NamedTuple
 from ....access.directory import User
 from ....core.blob_format import BlobRef
 from ....core.turn import Turn
-from ....replica.messages import as_heads
+from ....replica.messages import ManifestPart, as_heads
 from ....replica.store import CorruptRow, Origin
 from ....types import FullKey, NodeId
 from ....wire.fields import Head
@@ -90,6 +90,7 @@ class Session:
         self.pushed: Pushed | None = None
         self.standing: Standing | None = None
         self.ended: list[Head] = []
+        self.stranded: tuple[ManifestPart, ...] = ()
         self._rows: dict[FullKey, Row] = {}
         self.queued_bytes = self._unreported_bytes = 0
         self.has_missed = False
@@ -161,6 +162,7 @@ class Session:
             is_time_stale,
             self.standing,
             clock,
+            self.stranded,
         )
         payload = encode(update)
         self._unreported_bytes += len(payload)
@@ -173,3 +175,4 @@ class Session:
         self.has_missed = False
         self.opened = self.page = self.pushed = self.standing = None
         self.ended = []
+        self.stranded = ()
