@@ -17,8 +17,9 @@ DELETED = b"(deleted)"
 class Write:
     """A client's request. `seen` are the values that it had read.
 
-    A write whose timestamp is far ahead gets another one when the clock is repaired. It then counts as made at some
-    moment between the request and the repair, so its timestamp lies between `earliest` and `latest`.
+    A leaf's write whose timestamp is far ahead gets another one when the clock is repaired. It then counts as made at
+    some moment between the request and the repair, so its timestamp lies between `earliest` and `latest`. A member's
+    write keeps its timestamp, unless the members lose it and a leaf uploads it again (`earliest_if_kept`).
     """
 
     host: Host
@@ -26,6 +27,7 @@ class Write:
     seen: Values
     earliest: int = 0
     latest: int = 0
+    earliest_if_kept: int = 0
     is_acked: bool = False
     is_excused: bool = False
     """Whether its client has given it up, or a lost disk may have had the only copy."""
@@ -34,7 +36,7 @@ class Write:
     is_spread: bool = False
     """Whether all members have had it."""
     is_rewritten: bool = False
-    """Whether a node may repair its timestamp without having seen a later write that another node has repaired."""
+    """Whether a leaf may write its value again, when it repairs the timestamp of a TTL refresh."""
     is_erased: bool = False
     """Whether its leaf has been without the key since, for lack of a grant."""
     keepers: tuple[Host, ...] = ()

@@ -14,7 +14,7 @@ from ..cluster.checks import require
 from ..cluster.fakes import Disk
 from ..cluster.hosts import Host
 from .corrupt_disk import corrupt
-from .fleet import KEYSPACES, usual_grants
+from .fleet import GC_AGE_S, KEYSPACES, usual_grants
 from .history import DELETED, Key, Values, Write, is_plain
 from .world import NAMES, World
 
@@ -50,6 +50,7 @@ def restore(world: World, backup: Backup) -> None:
             if not write.is_spread:
                 write.keepers = tuple(it for it in world.leaves if _keeps(world, it, key, write))
                 write.is_excused |= not write.keepers
+                write.earliest = write.earliest_if_kept or write.earliest
     member.disk, member.data_dir_id = backup.disk.copy(), world.rng.randbytes(16)
     world.boot(member)
     if is_alone:
@@ -67,6 +68,18 @@ def _keeps(world: World, leaf: Host, key: Key, write: Write) -> bool:
     if write.value is None:  # a leaf purges the tombstones that it has uploaded
         return is_own and not world.is_uploaded(leaf, key) and write is world.history[key][-1]
     return is_own and not write.is_erased
+
+
+def delete_and_purge(world: World, member: Host, key: Key) -> None:
+    """Delete a key of any type, and wait until the member has purged its rows, and then their tombstones."""
+
+    def is_purged() -> bool:
+        owners = filter(None, map(owner_of, member.disk.entries.values()))
+        return not any((NAMES.get(keyspace), name) == key for keyspace, name in owners)
+
+    world.delete(member, key)
+    world.until(is_purged, 70, "no tombstone is purged")
+    world.advance(GC_AGE_S + 2)
 
 
 def run_ahead(world: World, members: list[Host], lead_ms: int, *, is_synchronized: bool = False) -> None:

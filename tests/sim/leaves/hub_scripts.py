@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from peernode.protocol.access.rights import Level
+from peernode.protocol.keyspaces.definitions import SIBLINGS_KEYSPACE
 
 from ..cluster.checks import require
 from ..cluster.hosts import Host
@@ -191,3 +192,61 @@ def leaf_restarts_while_a_key_waits(world: World, hub: Host) -> None:
         require(not listed.is_current, "passes: a leaf with a waiting key is listed as current")
         world.restart(world.a)
         hub_faults.serve_from(world, world.a, hub)
+
+
+def strand_writes(world: World, first: Host, second: Host) -> None:
+    """Restore a member whose peer has missed one write, but has those after it."""
+    for leaf in world.leaves:
+        world.disconnect(leaf)
+    backup, heal = hub_faults.back_up(world, first), world.cut_off(second)
+    world.put(first, OTHER)
+    replica = first.node.components.replica
+    origin, gap = replica.origin, replica.versions.next_seq - 1
+    for key in (SALE, FILE):
+        world.put(first, key)
+    world.add(first, SET)
+    world.advance(0.1)
+    turn = second.node.begin(world.instant(second))
+    second.node.components.replica.merge(turn, origin, list(first.disk.by_origin(origin, gap)))
+    for effect in second.node.finish(turn):
+        world._perform(second, effect)
+    hub_faults.restore(world, backup)
+    heal()
+
+
+@script(members=2)
+def restore_strands_writes(world: World, first: Host, second: Host) -> None:
+    """The plain key is rewritten. The version row stays beyond the gap until its key is deleted."""
+    world.put(first, THIRD)
+    purge(world, first, THIRD)
+    strand_writes(world, first, second)
+    world.finish()
+    require(bool(world.read(world.a, FILE)), "last write: a stranded version does not reach a leaf")
+    require(all(map(_holds_stranded_version, world.members)), "no entry is stranded")
+    world.delete(first, FILE)
+    world.until(
+        lambda: not any(map(_holds_stranded_version, world.members)), 20, "converges: a deleted version stays"
+    )
+
+
+@script(members=2)
+def stranded_writes_are_purged(world: World, first: Host, second: Host) -> None:
+    """No head covers the leaf's copies, but the members have not lost them, so the leaf must not return them.
+
+    The name of the keyspace `data` is among the lost writes.
+    """
+    strand_writes(world, first, second)
+    world.advance(15)
+    hub_faults.serve_from(world, world.a, second)
+    require(
+        all(world.read(world.a, key) for key in (SALE, FILE, SET)), "converges: a stranded key is missing"
+    )
+    world.disconnect(world.a)
+    for key in (SALE, FILE, SET):
+        hub_faults.delete_and_purge(world, second, key)
+
+
+def _holds_stranded_version(member: Host) -> bool:
+    head_of = member.node.components.replica.versions.staged_head
+    rows = (it for it in member.disk.entries.values() if it.keyspace == SIBLINGS_KEYSPACE)
+    return any(it.seq > head_of(it.origin) for it in rows)

@@ -74,15 +74,10 @@ class RandomRun(World):
         self.finish()
 
     def _difference(self) -> str:
-        """No entry may stay beyond a gap in a version vector, and the members must repair what damage has changed."""
+        """The members must repair what damage has changed."""
         if not all(all(it.node.components.divergence.divergent_peers.values()) for it in self.members):
             return "the members hold different rows"
-        has_gap = any(
-            entry.seq > member.node.components.replica.versions.staged_head(entry.origin)
-            for member in self.members
-            for entry in member.disk.entries.values()
-        )
-        return "a member holds entries beyond a gap" if has_gap else super()._difference()
+        return super()._difference()
 
     def do_write(self) -> None:
         self._write_on(self.rng.choice((*self.leaves, self.rng.choice(self.members))))

@@ -2,15 +2,14 @@
 
 import pytest
 
-from peernode.protocol.features.leaves.rows import owner_of
-
 from ..cluster.hosts import Host
 from .clock_scripts import HOUR_MS
 from .fleet import usual_grants
 from .history import Key
+from .hub_faults import delete_and_purge
 from .regrants import WITHOUT_OWN, regrant, shown
 from .scripts import OTHER
-from .world import NAMES, World
+from .world import World
 
 KEYS = [("data", b"a/1"), ("first", b"a/1"), ("both", b"a/1")]
 
@@ -30,16 +29,6 @@ def upload(world: World, hub: Host) -> None:
     world.put(world.a, OTHER)
     world.connect(world.b, hub)
     world.until(world.is_calm, 5, "the uploads do not arrive")
-
-
-def delete_and_purge(world: World, hub: Host, key: Key) -> None:
-    def is_purged() -> bool:
-        owners = filter(None, map(owner_of, hub.disk.entries.values()))
-        return not any((NAMES.get(keyspace), name) == key for keyspace, name in owners)
-
-    world.delete(hub, key)
-    world.until(is_purged, 70, "no tombstone is purged")
-    world.advance(5)
 
 
 def test_a_write_with_a_repaired_timestamp_does_not_replace_a_later_one():

@@ -18,7 +18,9 @@ from peernode.protocol.features.leaves.member.intake import Intake
 from peernode.protocol.features.leaves.member.receipts import Receipts
 from peernode.protocol.features.leaves.member.subscriptions import Subscriptions
 from peernode.protocol.features.leaves.ranges import Ranges
+from peernode.protocol.gc.orphan_entry_rewrite import OrphanRewriter
 from peernode.protocol.recovery.clock_repair import ClockRepair
+from peernode.protocol.replica.uncovered_writes import UncoveredWrites
 
 from ..cluster.scripted import keep_lineages
 from ..mutation import caught_by, during, mutants_of, noop, wrap
@@ -316,6 +318,18 @@ def header_repaired_later(patch):
 def additions_hidden(patch):
     "A leaf takes the tombstone of a header while its own additions wait."
     patch.setattr(Mirror, "_has_additions", noop)
+
+
+@caught_by(hub_scripts.restore_strands_writes, r"converges: \w+ holds an entry beyond a gap")
+def orphans_stay(patch):
+    "No member rewrites the entries beyond a permanent gap."
+    patch.setattr(OrphanRewriter, "_may_rewrite", noop)
+
+
+@caught_by(hub_scripts.stranded_writes_are_purged, "once")
+def stranded_is_lost(patch):
+    "A leaf takes every write beyond its member's heads for one that the members have lost."
+    patch.setattr(UncoveredWrites, "seqs", lambda *_: [])
 
 
 @pytest.mark.long

@@ -3,6 +3,7 @@
 - reads:       a leaf is sent, and keeps, only rows within its grants.
 - writes:      a member stores nothing that a leaf may not write, no future timestamp, and no row without its blob.
 - converges:   after the faults, all members read the same, and each leaf reads exactly that within its ranges.
+               Only stranded entries stay beyond a gap in a version vector.
 - last write:  the latest acknowledged write of a key wins, and each increment and addition counts once.
 - once:        a value does not return after a write or delete that had seen it.
 - no rollback: a leaf never replaces a value with an older one, or drops it without a delete.
@@ -19,12 +20,12 @@ from __future__ import annotations
 
 import re
 from collections import defaultdict
-from itertools import chain, count
+from itertools import count
 
 from msgspec.structs import replace
 
 from peernode.protocol.access.rights import Level, Permission, Scope
-from peernode.protocol.clock import COUNTER_BITS, timestamp_ms
+from peernode.protocol.clock import COUNTER_BITS, floor_at, timestamp_ms
 from peernode.protocol.collections import packed
 from peernode.protocol.collections.layout import CollectionKind
 from peernode.protocol.core.blob_format import REF_MAGIC, BlobRef, reference_in
@@ -35,7 +36,7 @@ from peernode.protocol.features.leaves.member.intake import COUNTER_FULL
 from peernode.protocol.features.leaves.messages import decode_update
 from peernode.protocol.features.leaves.rows import owner_of
 from peernode.protocol.inputs import Delete, Increment, Input, Put, PutMany, Touch, WriteMembers
-from peernode.protocol.keyspaces.definitions import define
+from peernode.protocol.keyspaces.definitions import SIBLINGS_KEYSPACE, define
 from peernode.protocol.kv.conflicts.siblings import MergedEntry
 from peernode.protocol.outcomes import KeyAbsent, Written
 
@@ -143,9 +144,11 @@ class World(Fleet):
             reply = self._begin(host, key, None, frozenset([name]))
             self._send_write(host, key, WriteMembers(reply, *key, CollectionKind.SET, ((name, None, 0),)))
 
-    def write_field(self, host: Host, key: Key, *, deletes: bool = False, expires_ms: int = 0) -> None:
+    def write_field(
+        self, host: Host, key: Key, field: bytes = b"", *, deletes: bool = False, expires_ms: int = 0
+    ) -> None:
         """Set or delete one of two fields of a hash. A value begins with the name of its field."""
-        field = self.rng.choice((b"f", b"g"))
+        field = field or self.rng.choice((b"f", b"g"))
         value = None if deletes else b"%b%d" % (field, next(self._serial))
         seen = frozenset(it for it in self.read(host, key) if it.startswith(field))
         if value or seen:
@@ -163,9 +166,13 @@ class World(Fleet):
 
     def _send_write(self, host: Host, key: Key, request: Input) -> None:
         """Send the last write of a key, whose answer has no timestamp."""
-        write = self.history[key][-1]
+        write, replica = self.history[key][-1], host.node.components.replica
+        first_seq = replica.versions.next_seq
         self.handle(host, request)
-        self._set_timestamp(write, host.node.components.clock.last, self._true_ms)
+        staged = (
+            it for it in replica.staging.entries() if it.origin == replica.origin and it.seq >= first_seq
+        )
+        self._set_timestamp(write, max([replica.clock.last, *(it.hlc for it in staged)]), self._true_ms)
 
     def _begin(self, host: Host, key: Key, value: bytes | int | None, seen: Values):
         self.history[key].append(write := Write(host, value, seen))
@@ -186,6 +193,8 @@ class World(Fleet):
         is_ahead = timestamp_ms(timestamp) > made_ms + FAR_AHEAD_MS
         write.earliest = made_ms - CLOCK_SLACK_MS << COUNTER_BITS if is_ahead else timestamp
         write.latest = timestamp + (self.lead_ms + FAR_AHEAD_MS << COUNTER_BITS if is_ahead else 0)
+        if write.host in self.members:
+            write.earliest, write.earliest_if_kept = timestamp, write.earliest
 
     def _is_far_ahead(self, timestamp: int) -> bool:
         return timestamp_ms(timestamp) > self._true_ms + FAR_AHEAD_MS
@@ -220,7 +229,7 @@ class World(Fleet):
         is_staged = any(leaf.node.components.replica.has_staged for leaf in self.leaves)
         if is_staged or not (self.are_members_equal() and all(map(self.is_settled, self.leaves))):
             return False
-        last = max(host.node.components.clock.last for host in (*self.members, *self.leaves))
+        last = max(host.node.components.clock.highest for host in (*self.members, *self.leaves))
         for write in self.writes:
             if write.is_acked and not write.is_set_aside:
                 write.is_spread, write.latest = True, min(write.latest, max(last, write.earliest))
@@ -246,19 +255,11 @@ class World(Fleet):
                 require(
                     lead_ms <= self.lead_ms + CLOCK_SLACK_MS, f"writes: {host.name} stores the future {entry}"
                 )
-                if len(self.members) > 1 and self._is_far_ahead(entry.hlc):
-                    self._note_rewritten(entry)
                 if REF_MAGIC in (value := entry.value or b"") and not owner_of(entry)[1].startswith(b"x/"):
                     ref = reference_in(value[value.index(REF_MAGIC) :])
                     require(ref in self.supplied_blobs, f"writes: {host.name} lacks the blob of {entry}")
         else:
             self.at(0, lambda: host.node is not None and self._look_at(host))
-
-    def _note_rewritten(self, entry: Entry) -> None:
-        """Members repair their timestamps one by one, and one of them may not have seen the later writes by then."""
-        keyspace, key = owner_of(entry) or (0, b"")
-        for write in self.history.get(("data", key), ()) if NAMES.get(keyspace) == "data" else ():
-            write.is_rewritten |= write.earliest < write.latest and not write.is_spread
 
     def _look_at(self, leaf: Host) -> None:
         """Record which of a leaf's writes are set aside or erased, and check that it takes no key back."""
@@ -351,9 +352,12 @@ class World(Fleet):
 
     def _check_all_retried(self) -> None:
         """With its grant back, a write stays refused only if it precedes a purged delete, or its counter is full."""
-        horizons = (it.node.components.replica.horizons.by_keyspace.values() for it in self.members)
+        horizons = [
+            it for host in self.members for it in host.node.components.replica.horizons.by_keyspace.values()
+        ]
         reasons = [leaf.node.components.uplink.status().refusal for leaf in self.leaves]
-        purged = max((it.timestamp for it in chain.from_iterable(horizons)), default=0)
+        purged_entries = [it.timestamp for it in horizons]
+        purged_versions = [floor_at(it.dead_since_ms) for it in horizons if it.keyspace == SIBLINGS_KEYSPACE]
         for key, writes in self.history.items():
             is_full = key[1].endswith(b"c") and COUNTER_FULL in reasons
             # The key can still show what the leaf has kept from an earlier cluster, although the write has arrived.
@@ -363,6 +367,7 @@ class World(Fleet):
                 and not is_full
             ):
                 oldest = min(it.earliest for it in writes if it.is_set_aside)
+                purged = max(purged_entries if key[0] == "data" else purged_versions, default=0)
                 require(oldest <= purged, f"only copy: {key} stays refused although it has a grant")
 
     def check_times(self) -> None:
@@ -383,6 +388,11 @@ class World(Fleet):
             return f"{unsettled[0].name} says {replace(status, member=None, ranges=())}"
         if any(member.node.queries.root_store.filling_error for member in self.members):
             return "a member is filling"
+        for member in self.members:
+            head_of = member.node.components.replica.versions.staged_head
+            for entry in member.disk.entries.values():
+                if entry.seq > head_of(entry.origin) and not self._stays_stranded(entry):
+                    return f"{member.name} holds an entry beyond a gap: {entry}"
         for keyspace in KEYSPACES:
             expected = self.listing(self.members[0], keyspace)
             for host in (*self.members[1:], *self.leaves):
@@ -395,6 +405,19 @@ class World(Fleet):
                     key = min(differing)[0]
                     return f"{host.name} reads {actual.get(key)} under {key}, and a member {wanted.get(key)}"
         return ""
+
+    def _stays_stranded(self, entry: Entry) -> bool:
+        """Return whether an entry may stay beyond a gap in its origin's sequence numbers.
+
+        No member can close the gap, all hold the entry, and it is not to be rewritten as an orphan: its keyspace
+        purges no tombstones, or it is a version row, whose copy could outlive its delete.
+        """
+        is_version = entry.keyspace == SIBLINGS_KEYSPACE and entry.value is not None
+        replicas = [it.node.components.replica for it in self.members]
+        has_gc = any(entry.keyspace in it.horizons.gc_keyspaces for it in replicas)
+        heads = {it.versions.staged_head(entry.origin) for it in replicas}
+        is_spread = all(it.disk.entries.get((entry.keyspace, entry.key)) == entry for it in self.members)
+        return (is_version or not has_gc) and len(heads) == 1 and is_spread
 
     def listing(self, host: Host, keyspace: str) -> dict[Key, Values]:
         """Return what a scan finds, and what reads of all keys that clients have written find."""
