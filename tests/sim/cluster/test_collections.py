@@ -404,7 +404,7 @@ def conversion_outranks_renewals(patch):
 
     def rewrite(original, self, turn, entry):
         is_row = entry.keyspace == MEMBERS_KEYSPACE and is_converted(entry)
-        original(self, turn, replace(entry, hlc=self._clock.tick(turn.now)) if is_row else entry)
+        original(self, turn, replace(entry, hlc=self.clock.tick(turn.now)) if is_row else entry)
 
     wrap(patch, Replica, "rewrite", rewrite)
 
