@@ -76,7 +76,8 @@ class UncoveredWrites(MergeObserver):
         self.dots.stage(turn)
 
     def _remember(self, entry: Entry) -> None:
-        if not entry.source and entry.seq <= self._versions.staged_head(entry.origin):
+        is_own = entry.origin == self._versions.origin  # a batch of local writes is covered only at its end
+        if not entry.source and (is_own or entry.seq <= self._versions.staged_head(entry.origin)):
             return
         if self._is_tracked(entry) and (dot := _dot_of(entry)) and not self._is_covered(dot):
             self.dots.put(dot, b"")
