@@ -14,6 +14,7 @@ from math import inf
 from typing import Protocol
 
 from .limits import FIXED_EXPIRIES_MAX
+from .types import NodeId
 
 STEP_MS = 1000
 """The change of cluster time above which it is a step. Smaller ones are measurement errors."""
@@ -36,6 +37,9 @@ class TtlHolder(Protocol):
 
     def has_ttls(self) -> bool:
         """Return whether any key of the store has a TTL, from this node or another."""
+
+    def has_writes_of(self, node: NodeId, now_s: float) -> bool:
+        """Return whether the store has the writes that a peer has announced, and with them its moved TTLs."""
 
 
 class TimeSteps:

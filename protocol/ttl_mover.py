@@ -12,15 +12,17 @@ TTL. Credentials are not moved (see lifecycle/lifetimes.py).
 from __future__ import annotations
 
 from bisect import bisect_left
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from contextlib import suppress
 from math import inf
 
 import msgspec
 
+from .antientropy.write_readiness import Readiness
 from .clock import AHEAD_MAX_MS, timestamp_ms
 from .collections.cache import ROW_ERRORS
-from .collections.layout import deadline_of, is_header, owner_of, row_kind
+from .collections.expiry_guard import expiry_set_by
+from .collections.layout import owner_of
 from .collections.packed import MalformedValue
 from .collections.writer import CollectionWriter
 from .core.component import Component
@@ -37,6 +39,7 @@ from .replica.entry import row_bytes
 from .replica.replica import Replica
 from .replica.store import Store
 from .time_steps import PEER_WAIT_S, STEP_MS
+from .types import NodeId
 
 MOVES_META_KEY = "ttl_moves"
 BATCH_GAP_S, POLL_S = 0.001, 0.05
@@ -65,11 +68,11 @@ class TtlMover(Component):
         store: Store,
         collections: CollectionWriter,
         cluster: ClusterView,
-        may_write: Callable[[Turn], bool],
+        readiness: Readiness,
     ) -> None:
         self._replica, self._store = replica, store
         self._collections = collections
-        self._cluster, self._may_write = cluster, may_write
+        self._cluster, self._readiness = cluster, readiness
         self._time = replica.clock.time
         self._steps = self._time.steps
         self._steps.holders.append(self)
@@ -114,6 +117,9 @@ class TtlMover(Component):
 
     def has_moved_ttls(self) -> bool:
         return self._cursor is None or (self._end is not None and self._is_durable(self._end))
+
+    def has_writes_of(self, node: NodeId, now_s: float) -> bool:
+        return self._readiness.has_writes_of(node, now_s)
 
     def on_step(self, now_s: float) -> None:
         self._note_writes()
@@ -183,7 +189,7 @@ class TtlMover(Component):
         """Begin to record frames if this turn has set a TTL by a time that no time service has confirmed."""
         if not (self._frames or self._is_confirmed) and (commit := self._replica.commits.open) is not None:
             for entry in commit.own_entries:
-                if (entry.expires_ms or entry.keyspace == MEMBERS_KEYSPACE) and _expiry_of(entry):
+                if (entry.expires_ms or entry.keyspace == MEMBERS_KEYSPACE) and expiry_set_by(entry):
                     self._frames = [((entry.lineage, entry.seq - 1), self._frame_ms)]
                     if self._target_ms != self._frame_ms:
                         self._begin(self._frames[0][0], 0.0)
@@ -200,7 +206,7 @@ class TtlMover(Component):
         must_wait = (
             self._end is None and self._batch_end is not None and not self._is_durable(self._batch_end)
         )
-        return not must_wait and self._may_write(turn)
+        return not must_wait and self._readiness.may_write(turn)
 
     def _move_batch(self, turn: Turn, cursor: Position) -> None:
         """Move the next entries. A batch is larger by the clients' latest writes, so that it outpaces them."""
@@ -244,7 +250,7 @@ class TtlMover(Component):
     def _move(self, turn: Turn, entry: Entry, time_ms: int) -> int:
         """Move an entry's expiry to the frame in which it is `time_ms` now, and return by how much."""
         if (
-            not (expiry_ms := _expiry_of(entry))
+            not (expiry_ms := expiry_set_by(entry))
             or abs(by_ms := self._error_ms(entry, expiry_ms, time_ms)) <= STEP_MS
         ):
             return 0
@@ -275,12 +281,3 @@ class TtlMover(Component):
         if expiry_ms <= self._fast_ms:
             return time_ms - expiry_ms  # an expired key stays so
         return time_ms - written_ms - int(1000 * PEER_WAIT_S)
-
-
-def _expiry_of(entry: Entry) -> int:
-    """Return the expiry time that an entry sets for a key, a field or a collection, or 0."""
-    if entry.value is None or entry.is_deleted_counter or is_header(entry):
-        return 0
-    if entry.keyspace == MEMBERS_KEYSPACE and row_kind(entry.key) is None:
-        return deadline_of(entry)
-    return entry.expires_ms if entry.has_expiry else 0

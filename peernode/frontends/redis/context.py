@@ -31,6 +31,8 @@ class RequestContext:
         """During a read-only command, the last key counted as a hit or a miss, so that repeated lookups of a key
         count once. None while lookups are not counted.
         """
+        self.may_write = False
+        """Whether the running command or script may write, and so builds on what it reads."""
         self.too_large_error = (
             f"ERR the request is too large: a value can have at most {VALUE_BYTES_MAX} bytes; "
             "keep larger values in files, and store the file names instead"

@@ -231,6 +231,8 @@ class RedisSession:
             frontend.changes.clear_row_writes()
         context.counts.calls[command.name] += 1
         context.counted_key = b"" if command.keys[0] and not command.writes else None
+        is_in_script = context.may_write
+        context.may_write = is_in_script or command.writes or command.name in ("eval", "evalsha")
         try:
             locks = self.locks
             reply = (locks and locks.run(self, command, arguments)) or command.run(self, arguments)
@@ -240,7 +242,7 @@ class RedisSession:
             context.counts.failed_calls[command.name] += 1
             return error(str(failure))
         finally:
-            context.counted_key = None
+            context.counted_key, context.may_write = None, is_in_script
         if frontend.changes.observes_commands:
             with suppress(
                 CommandError

@@ -5,6 +5,7 @@ Clients take turns, so each write has seen the one before it, and a plain dictio
 - W1: all nodes show the result of the clients' writes, whatever their clocks do.
 - W2: the timestamp of a new key is not in the future, unless a purged tombstone of its keyspace was.
 - W3: a TTL has what is left of its length, if its author has run since then, and no time service had confirmed it.
+- W4: no write or purge ends a key early while its author is cut off, and a right clock is refused only in doubt.
 """
 
 from __future__ import annotations
@@ -13,11 +14,14 @@ from functools import partial
 from math import inf
 
 import pytest
+from msgspec.structs import replace
 
 from peernode.protocol import clock, ttl_mover
+from peernode.protocol.collections.expiry_guard import ExpiryGuard
 from peernode.protocol.collections.gc_protection import FloorGuard
 from peernode.protocol.collections.layout import CollectionKind
 from peernode.protocol.core.rows import Entry
+from peernode.protocol.errors import RequestError
 from peernode.protocol.hybrid_clock import HybridClock
 from peernode.protocol.inputs import (
     CreateKeyspace,
@@ -30,6 +34,8 @@ from peernode.protocol.inputs import (
 )
 from peernode.protocol.keyspaces.policies import FWW, MANUAL
 from peernode.protocol.limits import TOMBSTONE_AGE_S
+from peernode.protocol.recovery.clock_record import ClockRecord
+from peernode.protocol.recovery.peer_times import PeerTimes
 from peernode.protocol.replica.replica import Replica
 from peernode.protocol.time_steps import PEER_WAIT_S, TimeSteps
 from peernode.protocol.ttl_mover import TtlMover
@@ -101,7 +107,7 @@ class Clocks(ScriptedCluster):
             not is_ahead or replica.clock.is_ahead(horizon, now), "W2: a wrong year has reached another key"
         )
 
-    def write_ttls(self, host: Host) -> None:
+    def write_ttls(self, host: Host, *, is_linked: bool = True) -> None:
         """Set a TTL of an hour on a string, a counter, a hash and a field."""
         self._serial += 1
         string, counter, hashed, field = keys = [b"%c/%d" % (kind, self._serial) for kind in b"schf"]
@@ -116,9 +122,54 @@ class Clocks(ScriptedCluster):
         )
         self.ttls |= dict.fromkeys(keys, (host, host.boot_count, self.now))
         self.advance(0.15)
-        self.check_ttls()
+        if is_linked:
+            self.check_ttls()
+
+    def build_on(self, host: Host, key: bytes) -> bool:
+        """Send a write whose result depends on whether a key of `write_ttls` exists. Return whether it was taken."""
+        outcomes = []
+        if key.startswith(b"s"):
+            request = Put(outcomes.append, "default", key, b"other", if_absent=True)
+        elif key.startswith(b"c"):
+            request = Increment(outcomes.append, "default", key, 1)
+        else:
+            request = WriteMembers(outcomes.append, "default", key, HASH, ((b"other", b"v", 0),))
+        self.handle(host, request)
+        self.step_until(lambda: outcomes)
+        return not isinstance(outcomes[0], RequestError)
+
+    def build_on_missed_keys(self, host: Host) -> None:
+        """Write to each key of a running author that a node takes for expired."""
+        for key, (author, boot_count, _) in self.ttls.items():
+            if author.boot_count == boot_count and not self.ttl_ms(host, key):
+                is_harmless = not self.build_on(host, key) or key.startswith(b"f")  # it adds another field
+                require(is_harmless, f"W4: {host.name} has replaced {key}")
 
     # Clocks
+
+    def set_clocks_apart(
+        self, author: Host, skew_ms: int, *, restarts: bool, is_synchronized: bool = False
+    ) -> None:
+        """Set the other clocks while `author` is cut off, and write to its keys there until it is linked again."""
+        others = [host for host in self.nodes if host is not author]
+        self.isolate(author)
+        for host in others if restarts else ():
+            self.crash(host, power=False)
+        for host in others:
+            host.skew_ms, host.is_synchronized = skew_ms, is_synchronized
+            if restarts:
+                self.boot(host)
+        self.advance(SETTLE_S + 3 * GC_AGE_S * (self.plan.tombstone_age_s == GC_AGE_S))
+        for host in others:
+            self.build_on_missed_keys(host)
+        self.blocked.clear()
+        until_s = self.now + SETTLE_S
+        while self.now < until_s:
+            self.advance(self.poll_s)
+            self.build_on_missed_keys(self.rng.choice(others))
+        self.heal()
+        self.advance(SETTLE_S)
+        self.check_ttls()
 
     def set_clocks(
         self, hosts: list[Host], skew_ms: int, *, restarts: bool, is_synchronized: bool = False
@@ -200,6 +251,16 @@ def test_random_clocks(seed, monkeypatch):
     Clocks(2 + seed % 2, seed, GC_AGE_S if seed % 4 > 1 else TOMBSTONE_AGE_S).play(6)
 
 
+@pytest.mark.seeds(50, sample=1)
+def test_random_clocks_apart(seed):
+    """The author of TTLs is cut off while the other clocks are set, again and again."""
+    cluster = Clocks(2 + seed % 2, seed, GC_AGE_S if seed % 4 > 1 else TOMBSTONE_AGE_S)
+    cluster.write_everywhere()
+    for _ in range(3):
+        cluster.write_ttls(author := cluster.rng.choice(cluster.nodes))
+        cluster.set_clocks_apart(author, cluster.rng.choice(SKEWS_MS), restarts=cluster.rng.random() < 0.5)
+
+
 def after_a_wrong_year(before: tuple[str, ...], after: tuple[str, ...], **options) -> Clocks:
     """Write a key while all clocks are a year ahead, and again on each node when they are right."""
     cluster = Clocks(**options)
@@ -274,6 +335,76 @@ def ttl_is_changed_meanwhile() -> None:
     author.skew_ms, author.is_synchronized = 0, False
     cluster.heal()
     require(cluster.ttl_ms(author, b"s") > DAY_MS, "W3: a move has undone a later change of the TTL")
+
+
+def author_is_cut_off(nodes: int = 2, *, restarts: bool = True, is_stale: bool = False, **options) -> None:
+    """The other nodes gain a day, or all were a day behind and only the others reach a time service."""
+    cluster = Clocks(nodes, **options)
+    author = cluster.nodes[0]
+    if is_stale:
+        for host in cluster.nodes:
+            cluster.set_clocks([host], -DAY_MS, restarts=False)
+    cluster.write_everywhere()
+    cluster.write_ttls(author)
+    cluster.set_clocks_apart(author, 0 if is_stale else DAY_MS, restarts=restarts, is_synchronized=is_stale)
+
+
+def fast_node_restarts_twice() -> None:
+    """At its second start, its clock agrees with its last write."""
+    cluster = Clocks(2)
+    author, other = cluster.nodes
+    cluster.write_ttls(author)
+    cluster.isolate(author)
+    other.skew_ms = DAY_MS
+    for _ in range(2):
+        cluster.crash(other, power=False)
+        cluster.boot(other)
+        cluster.advance(SETTLE_S)
+        cluster.build_on_missed_keys(other)
+        cluster.fill(other, 1)
+        cluster.advance(1)
+
+
+def author_arrives_with_a_stale_clock() -> None:
+    """Its keys reach the other node, which has never stepped, before their moves."""
+    cluster = Clocks(2)
+    author, other = cluster.nodes
+    cluster.write_everywhere()
+    cluster.isolate(author)
+    cluster.set_clocks([author], -DAY_MS, restarts=False)
+    cluster.write_ttls(author, is_linked=False)
+    cluster.blocked.clear()
+    cluster.step_until(lambda: all(other.disk.get(KEYSPACE, key) for key in cluster.ttls))
+    cluster.build_on_missed_keys(other)
+    cluster.advance(SETTLE_S)
+    cluster.check_ttls()
+
+
+def right_clock_restarts(*, is_synchronized: bool = False, is_linked: bool = False) -> None:
+    """Counters expire during an outage. Only one of another node is refused, and only without any evidence."""
+    cluster = Clocks(2)
+    author, other = cluster.nodes
+    cluster.set_clocks(cluster.nodes, 0, restarts=False, is_synchronized=is_synchronized)
+    for host, key in ((author, b"c/theirs"), (author, b"c/deleted"), (other, b"c/own")):
+        cluster.handle(host, Increment(ignore, "default", key, 5, 8000))
+    cluster.advance(1)
+    cluster.crash(other, power=False)
+    if not is_linked:
+        cluster.isolate(author)
+    cluster.advance(15)
+    cluster.boot(other)
+    cluster.advance(3)
+    cluster.delete(other, b"c/deleted")
+    taken = [cluster.build_on(other, key) for key in (b"c/new", b"c/own", b"c/deleted", b"c/theirs")]
+    require(taken == [True, True, True, is_synchronized or is_linked], f"W4: the writes got {taken}")
+    cluster.advance(8)
+    require(cluster.build_on(other, b"c/theirs"), "W4: a write is refused after the whole TTL")
+
+
+@pytest.mark.parametrize("evidence", [{}, {"is_synchronized": True}], ids=["none", "synchronized"])
+def test_right_clock_writes_while_cut_off(evidence):
+    """A time service ends the doubt at once, and the passing of the TTL ends it without one."""
+    right_clock_restarts(**evidence)
 
 
 def test_restored_member_undoes_no_overwrite():
@@ -354,6 +485,33 @@ def moves_by_a_new_refresh(patch):
         "refresh_in_place",
         lambda self, turn, it, *fields: self.put(turn, (it.keyspace, it.key), *fields),
     )
+
+
+@caught_by(author_is_cut_off, "W4")
+@caught_by(partial(author_is_cut_off, restarts=False), "W4")
+@caught_by(partial(author_is_cut_off, 3, restarts=False, is_stale=True), "W4")
+def builds_on_any_expiry(patch):
+    """A write takes a key for expired by its own node's time."""
+    patch.setattr(ExpiryGuard, "check_key", noop)
+
+
+@caught_by(partial(author_is_cut_off, 3, tombstone_age_s=GC_AGE_S), "W3|W4")
+def purges_by_most_clocks(patch):
+    """Purges do not wait for the author of a TTL."""
+    patch.setattr(ExpiryGuard, "certain_until", lambda _, time_ms: time_ms)
+
+
+@caught_by(fast_node_restarts_twice, "W4")
+def forgets_lags(patch):
+    """A node does not store which peers have not followed its time."""
+    wrap(patch, ClockRecord, "of", lambda of, *args: replace(of(*args), reached=()))
+
+
+@caught_by(author_arrives_with_a_stale_clock, "W4")
+@caught_by(partial(right_clock_restarts, is_linked=True), "W4")
+def ignores_the_time_of_peers(patch):
+    """A heartbeat neither begins nor ends a doubt."""
+    patch.setattr(PeerTimes, "measure", noop)
 
 
 MUTANTS = mutants_of(__name__)
