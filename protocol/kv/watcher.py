@@ -33,6 +33,7 @@ from ..replica.vector_checkpoints import is_checkpoint
 from .change_feed import ChangeFeed, is_deleted_or_expired
 from .conflicts.siblings import MergedEntry, read_for_watcher
 from .counters.layout import with_stored_sum
+from .counters.torn import has_lost_row
 from .feed_items import LiveRuns
 from .reads import KeyReader, read_page
 from .user_key_mapping import MemberChange, RowOwners
@@ -368,7 +369,7 @@ class Watcher:
             self._replica.is_owner_gone,
             withheld=self._replica.withheld,
         )
-        if page.corrupt:
+        if page.corrupt or any(has_lost_row(self._replica, entry) for entry in page.items):
             return None
         changes: list[tuple[ChangeKind, Entry]] = [
             ("put", entry) for entry in page.items if not self._replica.staging.holds(entry)
@@ -522,8 +523,9 @@ class Watcher:
         if entry.value is None or self._replica.is_owner_gone(entry) or 0 < entry.expires_ms <= swept_ms:
             return "expire" if entry.expires_ms and not entry.is_deleted_counter else "delete", entry
         with suppress(CorruptRow):
-            entry = with_stored_sum(entry, self._store)
-        return "put", entry
+            if not has_lost_row(self._replica, entry):
+                return "put", with_stored_sum(entry, self._store)
+        return "put", PackedCollectionEntry(entry.keyspace, entry.key, *entry.version, None, is_corrupt=True)
 
 
 def _needs_rendering(change: tuple[ChangeKind, Entry]) -> bool:

@@ -72,6 +72,11 @@ class LostKeys:
             else None
         )
 
+    def has_write_after(self, keyspace: int, prefix: bytes, timestamp: int) -> bool:
+        """Return whether a write of a key with this prefix is lost, and may be later than `timestamp`."""
+        versions = (self._versions.get((keyspace, key)) for key in self.between(keyspace, prefix, None, None))
+        return any(version is None or version[0] > timestamp for version in versions)
+
     def version_to_send(self, full_key: FullKey) -> RowVersion | None:
         """Return the latest known version of a key that is lost, or whose row is corrupt."""
         known = [self._versions.get(full_key)]

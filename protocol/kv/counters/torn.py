@@ -5,6 +5,8 @@ some were deleted and their tombstones purged, which only the manifest at its en
 records such a sync. The parts that it has brought are those that no head covers yet.
 
 The refusal ends when the sync is finished or skipped, or when a client sets the counter, which cancels all its rows.
+
+A counter is also refused while one of its rows is lost (replica/lost_keys.py), unless it has been set since.
 """
 
 from __future__ import annotations
@@ -14,6 +16,7 @@ from collections.abc import Iterable
 from ...core.rows import Entry
 from ...errors import RequestError
 from ...keyspaces.definitions import COUNTERS_KEYSPACE
+from ...replica.lost_keys import lost_error
 from ...replica.replica import Replica
 from ...replica.store import Store
 from ...types import FullKey
@@ -23,10 +26,14 @@ from .layout import counter_prefix, shares_in
 def torn_counter_error(replica: Replica, store: Store, full_key: FullKey) -> RequestError | None:
     """Return an error if a key holds a counter whose sum may be wrong."""
     if (
-        not replica.has_torn_counters
+        not (replica.has_torn_counters or replica.lost_keys.keys)
         or (counter := replica.newest(full_key)) is None
         or not counter.is_counter
     ):
+        return None
+    if has_lost_row(replica, counter):
+        return lost_error(f"the counter {counter.key!r} cannot be read")
+    if not replica.has_torn_counters:
         return None
     prefix = counter_prefix(counter)
     rows = {row.key: row for row in store.scan(COUNTERS_KEYSPACE, prefix, None, corrupt=[])}
@@ -39,6 +46,13 @@ def torn_counter_error(replica: Replica, store: Store, full_key: FullKey) -> Req
         "try again, or start the member that was sending; if it is lost, set the key, or run: peernode sync skip",
         retryable=True,
     )
+
+
+def has_lost_row(replica: Replica, entry: Entry) -> bool:
+    """Return whether an entry is a counter, and a row that was written since its last set is lost."""
+    if not (entry.is_counter and replica.lost_keys.keys):
+        return False
+    return replica.lost_keys.has_write_after(COUNTERS_KEYSPACE, counter_prefix(entry), entry.value_hlc)
 
 
 def _may_be_torn(replica: Replica, counter: Entry, rows: Iterable[Entry]) -> bool:

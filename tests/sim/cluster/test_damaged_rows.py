@@ -10,6 +10,7 @@ from peernode.protocol.antientropy.reconcile import Reconciler
 from peernode.protocol.antientropy.sender import SyncSender
 from peernode.protocol.errors import RequestError
 from peernode.protocol.features.claims.overrides import AcknowledgeDamage
+from peernode.protocol.keyspaces.definitions import COUNTERS_KEYSPACE
 from peernode.protocol.replica.damaged_rows import DamagedRows
 from peernode.protocol.replica.snapshot_scan import SnapshotScan
 
@@ -180,6 +181,40 @@ def test_an_entry_older_than_a_lost_write_is_not_served(remedy):
     cluster.advance(5)
     assert read(cluster, behind) == {"repair": b"new", "write": b"again", "acknowledge": b"old"}[remedy]
     assert not behind.node.components.replica.lost_keys.keys
+
+
+def test_a_counter_with_a_corrupt_or_lost_row_has_no_sum():
+    """Neither a read nor a watcher sums the other rows, until the counter is set."""
+    cluster = started(2)
+    damaged, behind = cluster.nodes
+    cluster.increment(behind, 1)
+    cluster.advance(1)
+    cluster.isolate(behind)
+    cluster.increment(damaged, 50)
+    cluster.fill(damaged, 1)
+    cluster.advance(1)
+    cluster.lose_batches(behind)  # gossip would replay an intact copy
+    (row,) = (it for it in damaged.disk.scan(COUNTERS_KEYSPACE, b"", None) if it.value.startswith(b"50"))
+    for host in cluster.nodes:
+        cluster.checks.altered(host, (COUNTERS_KEYSPACE, row.key))
+    corrupt(damaged.disk, (COUNTERS_KEYSPACE, row.key))
+    damaged.node.on_damage()
+    cluster.link(damaged, behind)
+    cluster.advance(15)
+
+    for host in cluster.nodes:
+        watcher = host.node.queries.root_store.watcher(KEYSPACE, KEY, None, list_existing=False)
+        cluster.touch(behind)
+        cluster.advance(1)
+        assert read(cluster, host) == b"error"
+        assert [(kind, entry.value, entry.is_corrupt) for kind, entry in watcher.peek().changes] == [
+            ("put", None, True)
+        ]
+    assert behind.node.components.key_reader.scan("default", KEY, None, 10, 0).corrupt == [KEY]
+
+    cluster.put(behind, value=b"7")
+    cluster.advance(1)
+    assert read(cluster, behind) == b"7"
 
 
 def test_an_entry_as_new_as_a_corrupt_row_is_served():
