@@ -93,8 +93,6 @@ class Api:
         self.dispatch = store.dispatch
         self.checks_blobs = True
         """False in the view for forwarded conditional writes, whose blobs are held by the client's node."""
-        self.keeps_history = False
-        """True in the view for a write whose client has asked for history."""
         self._cached_token: tuple[list[Head], str] = ([], "")
         """The most recently encoded session token, as (version vector, token text)."""
 

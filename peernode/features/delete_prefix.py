@@ -58,7 +58,7 @@ def delete_prefix(api: Api, params: KvDeletePrefix, respond: Responder[DeletePre
 
     def delete_page() -> None:
         queries, name = api.store.queries, params.keyspace
-        is_recorded = api.keeps_history or name in api.node.retention_rules
+        is_recorded = params.history or name in api.node.retention_rules
         share = 2 if is_recorded else 1  # a transaction then checks each key too
         limit = min(params.limit, SCAN_ITEMS_MAX // share)
         page = queries.scan(
@@ -93,7 +93,7 @@ def delete_prefix(api: Api, params: KvDeletePrefix, respond: Responder[DeletePre
         else:
             respond(TOO_MUCH_FOR_HISTORY)
 
-    if api.keeps_history and params.after is None:
+    if params.history and params.after is None and not (api.store.is_shard or api.node.config.is_leaf):
         api.runtime.start_task(delete_if_history_has_room)
     else:
         api.when_durable(delete_page)

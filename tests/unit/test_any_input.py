@@ -18,6 +18,7 @@ from peernode.protocol.antientropy.snapshot.blocks import BlockRequest
 from peernode.protocol.antientropy.snapshot.transfer import BlockFetched
 from peernode.protocol.collections.layout import CollectionKind
 from peernode.protocol.commit.cuts.component import CloseCut, OpenCut, ReadCut
+from peernode.protocol.commit.lock_waiters import AnnounceWaiter, FirstWaiter
 from peernode.protocol.config import ConditionMode
 from peernode.protocol.core.disk import DiskState
 from peernode.protocol.core.effects import DialOutcome, Effect, Reply
@@ -107,6 +108,8 @@ from peernode.protocol.invalidation import Invalidate
 from peernode.protocol.keyspaces.definitions import define
 from peernode.protocol.keyspaces.placement import Placement
 from peernode.protocol.keyspaces.policies import FWW, MANUAL, POLICIES
+from peernode.protocol.kv.history.inputs import Author, EraseHistory, KeepValues, RecordedWrite, SetRetention
+from peernode.protocol.kv.history.records import KeyRange
 from peernode.protocol.lifecycle.drain import Leave
 from peernode.protocol.lifecycle.known_peers import Join, SeedsResolved
 from peernode.protocol.lifecycle.removal import ForgetMember, Revoke
@@ -358,6 +361,16 @@ INPUTS: dict[type[Input], st.SearchStrategy[Input]] = {
     RedeemTicket: st.builds(
         RedeemTicket, ref, st.builds(JoinRequest, ticket_id, b32s, nonce, b32s, b64s), nonce, b32s
     ),
+}
+authors = st.builds(Author, texts, st.booleans())
+INPUTS |= {
+    RecordedWrite: st.builds(RecordedWrite, ref, INPUTS[Put] | INPUTS[Delete] | INPUTS[WriteKeys], authors),
+    KeepValues: st.builds(KeepValues, ref, st.just(()), authors),
+    EraseHistory: st.builds(
+        EraseHistory, ref, st.builds(KeyRange, st.just(0), some_keys, st.booleans()), ref
+    ),
+    SetRetention: st.builds(SetRetention, ref, keyspace, some_keys, ref | waits_ms),
+    AnnounceWaiter: st.builds(AnnounceWaiter, st.builds(FirstWaiter, some_keys, acks)),
 }
 INPUTS_WITH_OWN_RULES: set[type[Input]] = {LinkUp, Durable, PersistFailed}
 INPUTS_OF_LEAVES: set[type[Input]] = {UplinkConnected, AskMember}

@@ -57,9 +57,7 @@ class PutBuffer:
         if has_options or value.startswith(REF_MAGIC) or check_item(key, value, ttl_ms):
             return False
         api = self._api
-        if api.node.retention_rules and api.node.history.keep_ms(
-            api.node.canonical_keyspace_name(keyspace), key, has_asked=False
-        ):
+        if api.node.retention_rules and api.node.is_retained(keyspace, key):
             return False
         if keyspace != self._keyspace:
             self.submit()

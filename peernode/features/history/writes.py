@@ -44,6 +44,7 @@ from ...api.api import Api
 from ...api.rpc_types import Responder
 from ...api.session_tokens import MethodFunction, with_read_repair
 from ...api.subscriptions import NotificationSink
+from ..delete_prefix import KvDeletePrefix
 
 GUARDED_ATTEMPTS_MAX = 5
 """After so many conflicts with other writers, a transaction goes on without guards, and so without records."""
@@ -58,14 +59,14 @@ def with_history(write: MethodFunction) -> MethodFunction:
 
     def method(api: Api, params: Any, respond: Responder[Any], sink: NotificationSink) -> None:
         has_asked = params.history
-        if has_asked:  # a member to which the request is forwarded records nothing
+        if has_asked and not isinstance(params, KvDeletePrefix):  # it may be forwarded to a member of 1.0
             params = msgspec.structs.replace(params, history=False)
         if api.node.config.is_leaf or not (has_asked or api.node.retention_rules):
             write(api, params, respond, sink)
             return
         request = RecordedRequest(api, Author(user_of(sink), has_asked), params, respond)
         view = Api(api.shared, api.store)
-        view.dispatch, view.keeps_history = request.dispatch, has_asked
+        view.dispatch = request.dispatch
         write(view, params, request.respond, sink)
 
     return method

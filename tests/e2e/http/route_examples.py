@@ -29,6 +29,8 @@ def prepare_example(node: Client, route: HttpRoute) -> RouteExample:
             target = "/modules/api.js"
         case "GET /v1/overview/key":
             target += "?key=app/k"
+        case "GET /v1/history" | "DELETE /v1/history" | "DELETE /v1/kv":
+            target += "?prefix=app/"
         case "GET /v1/kv" | "GET /v1/watch" | "GET /v1/overview/prefixes":
             target += "?keyspace=default&prefix=app/"
         case "GET /v1/conflicts":

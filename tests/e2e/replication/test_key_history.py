@@ -11,7 +11,9 @@ import peernode
 from peernode.protocol.limits import HISTORY_BYTES_MAX, HISTORY_SLOTS, VALUE_BYTES_MAX
 
 from ...waiting import wait_until
-from ..harness.daemons import Daemons, daemons_in
+from ..access.users import add_user
+from ..harness import daemons as harness
+from ..harness.daemons import Daemons, daemons_in, environment
 from ..http.http_client import HttpClient
 
 POLICIES = ("lww", "coordinated", "primary")
@@ -218,15 +220,13 @@ def test_import_is_undone_after_its_node_is_killed(daemons, tmp_path, monkeypatc
     with a.connect() as node:
         node.create_keyspace("app", policy)
         node.put_many(dict.fromkeys(keys, "good"), keyspace="app", acks=2 if policy == "lww" else None)
-    grant = ("--write", "keys:app")
-    password = json.loads(daemons.command("user", "add", "anna", *grant, "--node", "a", "--json").stdout)[
-        "password"
-    ]
-    (tmp_path / "password").write_text(password)
+        (tmp_path / "password").write_text(add_user(node, "anna", "write --keyspace app"))
     (tmp_path / "new.json").write_text(json.dumps(dict.fromkeys(keys, "bad")))
     before = f"@{moment():.3f}"
-    login = ("--password-file", str(tmp_path / "password"))
-    imported = daemons.command("kv", "import", str(tmp_path / "new.json"), "-k", "app", "--node", "a", *login)
+    monkeypatch.setattr(harness, "environment", lambda home: environment(home) | login)
+    login = {"PEERNODE_PASSWORD_FILE": str(tmp_path / "password")}
+    imported = daemons.command("kv", "import", str(tmp_path / "new.json"), "-k", "app", "--node", "a")
+    login.clear()
     assert imported.returncode == 0, imported.stderr
     with b.connect() as node:
         wait_until(lambda: len(values(node, "conf/", "app")) == 50)

@@ -22,6 +22,8 @@ import msgspec
 from peernode.api.data.local_memory_cache import TtlCache
 from peernode.features.blobs.service import BlobService
 from peernode.features.blobs.uploads import Uploads
+from peernode.features.history import methods as history_methods
+from peernode.features.history import recovery
 from peernode.protocol.access.rights import Level, Permission, Rights, Scope
 from peernode.protocol.collections.queries import CollectionQueries
 from peernode.protocol.features.events.replay_buffer import EventCursor
@@ -82,7 +84,7 @@ def install() -> None:
     file = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_APPEND, 0o600)
 
     def spy(
-        owner: type, names: str, describe: Callable[..., Iterable[Permission]], kind: str = "touched"
+        owner: object, names: str, describe: Callable[..., Iterable[Permission]], kind: str = "touched"
     ) -> None:
         def wrap(original: Callable[..., Any]) -> Callable[..., Any]:
             def method(self: object, *args: Any, **options: Any) -> Any:
@@ -119,6 +121,8 @@ def install() -> None:
         lambda _, keyspace, *__, **___: _keys(READ, keyspace, b""),
     )
     spy(Uploads, "open_upload admit_write", lambda _, keyspace, *__, **___: _keys(WRITE, keyspace, b""))
+    for module in (history_methods, recovery):
+        spy(module, "records_in", lambda _, keys, *__: _keys(WRITE, keys.keyspace, keys.key))
     spy(EventCursor, "__init__", _subscribed)
     spy(TtlCache, "get", lambda _, key, *__: [Permission(READ, Scope.CACHE, "", key)])
     spy(TtlCache, "put delete invalidate", lambda _, key, *__: [Permission(WRITE, Scope.CACHE, "", key)])
@@ -151,8 +155,14 @@ def _accesses_of(it: Any) -> Iterator[Permission]:
     match type(it).__name__:
         case "ShardInput":
             yield from _accesses_of(msgspec.structs.astuple(it)[1])
+        case "RecordedWrite":
+            yield from _accesses_of(it.write)
+        case "EraseHistory":
+            yield from _keys(WRITE, it.keys.keyspace, it.keys.key)
+        case "SetRetention":
+            yield from _keys(ADMIN, it.keyspace, b"")
         case "Transact":
-            for operation in (*it.checks, *it.writes):
+            for operation in (*it.checks, *it.guards, *it.writes):
                 yield from _accesses_of(operation)
         case "Expect" | "ReadFresh":
             yield from _keys(READ, it.keyspace, it.key)

@@ -15,6 +15,7 @@ from peernode.client import Client
 from peernode.client.blob_format import chunk_of, reference_of
 from peernode.client.errors import Conflict, NotAllowed, PeernodeError
 from peernode.method_table import METHOD_TABLE, REPORT_TOPIC, TEST_ONLY_METHODS
+from peernode.protocol.keyspaces.definitions import CONFLICT_LOG_KEYSPACE
 from tests.e2e.access.users import add_user
 from tests.e2e.harness.daemons import Daemon, daemons_in
 from tests.integration.access.recording import RECORDING, recorded
@@ -52,7 +53,11 @@ KEY_REQUESTS: dict[str, dict[str, Any]] = {
     "kv.mput": {"items": [{"key": "a/k", "value": "v"}, {"key": "b/l", "value": "v"}]},
     "kv.mget": {"keys": ["a/k", "b/l"]},
     "kv.resolve": {"key": "b/k", "value": "v"},
-    "kv.delete": {"key": "b/k"},
+    "kv.delete": {"key": "b/k", "history": True},
+    "kv.history": {"prefix": "b/"},
+    "kv.recover": {"key": "b/k"},
+    "kv.erase": {"key": "b/k"},
+    "kv.delete_prefix": {"prefix": "b/k", "history": True},
     "kv.incr": {"key": "b/n"},
     "kv.put_members": {"key": "b/h", "type": "set", "members": [{"name": "m"}]},
     "kv.members": {"key": "b/h"},
@@ -205,6 +210,25 @@ def test_refused_requests_touch_nothing(daemon: Daemon) -> None:
             refusals = user.call_many(it for it in REQUESTS if it[0] not in FREE_METHODS)
         assert all(isinstance(it, NotAllowed) and "peernode user grant writer" in it.hint for it in refusals)
         assert not record.touched
+
+
+@pytest.mark.parametrize("keyspace", ["plain", "bank"])
+def test_reader_finds_no_former_value(daemon: Daemon, keyspace: str) -> None:
+    """Only the grant to write a key shows its history. No response to a reader of everything has a former value."""
+    with daemon.connect() as owner:
+        for key in ("h/own", "h/other"):
+            for value in (f"former {key}", "current"):
+                owner.put(key, value, keyspace=keyspace, history=True)
+    ranges = ({"prefix": ""}, {"prefix": "h/"}, {"key": "h/other"}, {"prefix": "h/own", "after": b""})
+    methods = ("kv.history", "kv.recover", "kv.erase", "kv.scan", "kv.get", "kv.conflicts", "sync.keys")
+    grants = ("read --all-keyspaces", f"write --keyspace {keyspace} --prefix h/own")
+    with as_user(daemon, f"curious-{keyspace}", *grants) as user:
+        seen = [outcome(user, method, keyspace=keyspace, **keys) for method in methods for keys in ranges]
+        seen += [outcome(user, "kv.scan", keyspace=f"{CONFLICT_LOG_KEYSPACE:016x}"), user.keyspaces()]
+        assert isinstance(
+            outcome(user, "kv.retain", keyspace=keyspace, prefix="h/own", keep_ms=0), NotAllowed
+        )
+    assert "former h/own" in repr(seen) and "former h/other" not in repr(seen)
 
 
 @pytest.mark.parametrize("keyspace", KEYSPACES)

@@ -63,7 +63,7 @@ BAD_DURATION = "--timeout soon"
 
 STREAMS = ("watch", "members watch", "subscribe", "reply", "logs", "cluster logs")
 """Commands that print one JSON document per line, and may log messages before they fail."""
-PRINT_ON_FAILURE = ("del", "kv del", "cache del", "request")
+PRINT_ON_FAILURE = ("del", "kv del", "kv erase", "cache del", "request")
 """Commands that print a count or a list even when they fail."""
 
 CASES: dict[str, CommandCase] = {
@@ -80,6 +80,10 @@ CASES: dict[str, CommandCase] = {
     "kv touch": CommandCase("{key} --ttl 1h", "nosuch --ttl 1h", "{key} --ttl 0"),
     "kv conflicts": CommandCase("", None, "--keyspace {long}"),
     "kv resolve": CommandCase("{undecided} v --keyspace notes", "nosuch v --keyspace notes", "{key} v"),
+    "kv history": CommandCase("", None, "--since soon"),
+    "kv recover": CommandCase("{replaced}", "nosuch", "k --prefix"),
+    "kv erase": CommandCase("{replaced}", "nosuch", "k --keyspace notes"),
+    "kv retain": CommandCase("kept/ 1d", None, "kept/"),
     "kv export": CommandCase("{new_file}", None, "{file}/below"),
     "kv import": CommandCase("{file}", None, "{new_file}"),
     "keyspace create": CommandCase("{word}", None, "bank --policy lww"),
@@ -237,6 +241,12 @@ class Placeholders(Mapping[str, str]):
     def key(self) -> str:
         self.node.put("key", "v")
         return "key"
+
+    def replaced(self) -> str:
+        """Return a key that has an earlier value in the history."""
+        for value in ("old", "new"):
+            self.node.put("replaced", value, history=True)
+        return "replaced"
 
     def undecided(self) -> str:
         """Return a key with two concurrent versions."""

@@ -152,8 +152,13 @@ def vector_jumps_gaps(patch):
 
 @caught_by(random_faults(), "S1")
 def restart_reuses_seqs(patch):
-    """Sequence numbers start from 1 at each boot."""
-    after_init(patch, Node, lambda node: setattr(node.components.replica.versions, "next_seq", 1))
+    """Each boot numbers its writes from 1 in the lineage of the first, instead of a new one."""
+
+    def reuse(node):
+        versions = node.components.replica.versions
+        versions.switch_lineage(versions.store_lineage)
+
+    after_init(patch, Node, reuse)
 
 
 def offers_no_relays(patch):

@@ -15,6 +15,7 @@ from peernode.protocol.features.conditions.shards import ShardClaims
 from peernode.protocol.features.conditions.takeover import Takeover
 from peernode.protocol.features.conditions.vectors import Vectors
 from peernode.protocol.features.conditions.views import Promises, Views
+from peernode.protocol.inputs import WriteMembers
 from peernode.protocol.kv.counters.increment import Counters
 from peernode.protocol.kv.writes import KeyWriter
 from peernode.protocol.lifecycle.roster import Roster
@@ -158,7 +159,9 @@ def ttl_of_a_field_ranks_at_its_value(patch):
         patch,
         CollectionWriter,
         "_write_members",
-        lambda original, self, turn, view, write: original(self, turn, view, replace(write, view_floor=0)),
+        lambda original, *arguments: original(
+            *(replace(it, view_floor=0) if isinstance(it, WriteMembers) else it for it in arguments)
+        ),
     )
 
 
