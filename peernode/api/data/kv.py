@@ -345,8 +345,7 @@ def mput(api: Api, params: KvMput, respond: Responder[MputResponse]) -> None:
 
     def on_outcome(outcome: Outcome) -> None:
         if isinstance(outcome, Written):
-            versions = [version_text(entry) for entry in outcome.entries]
-            respond({"versions": versions})
+            respond({"versions": [version_text(entry) for entry in outcome.entries]})
         elif isinstance(outcome, TxnCommitted):
             respond({"versions": [format_txn_version(outcome.timestamp)] * len(params.items)})
         elif isinstance(outcome, TxnConflicted) and params.if_absent:
