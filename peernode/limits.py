@@ -511,16 +511,18 @@ SNAPSHOT_STEP_ROWS = 64
 NEXT_CHUNK_WAIT_S = 0.1
 """How long a chunk of a first sync waits for the next chunk, to share its transaction. Each transaction rewrites most
 of the key index."""
-ERASE_ROWS_MAX = 10_000
-"""The most shard rows that a running node rewrites to erase the traces of a dropped replica. Commits wait for it."""
-ERASE_BYTES_MAX = 8 << 20
-"""The most bytes of keys and values that a running node rewrites to erase the traces of a dropped replica."""
+ERASE_DELAY_S = 50.0
+"""How long after a commit the write-ahead log is truncated, which erases the values that the commit has replaced."""
+ERASE_STEP_PAGES = 4096
+"""The pages (16 MiB) that are swept for fragments of deleted rows between two transactions."""
 ERASE_PAUSE_FACTOR = 10
-"""After erasing the traces of dropped replicas, the store waits this many times as long before it does so again."""
+"""After a sweep for fragments of deleted rows, the store waits this many times as long before it begins another."""
 ERASE_RETRY_S = 1.0
-"""The shortest time between two attempts to erase the traces of dropped replicas."""
+"""The shortest time between two sweeps, or two attempts to truncate the write-ahead log."""
 ERASE_READER_WAIT_MS = 20
-"""How long one attempt to erase dropped replicas from the write-ahead log waits for readers to finish."""
+"""How long one attempt to truncate the write-ahead log waits for readers to finish."""
+ERASE_FREE_BYTES_MIN = 64 << 20
+"""With less free disk space, the pages that a delete frees are not overwritten, so that the delete needs less."""
 JOURNAL_SEGMENT_BYTES = 32 << 20
 """The size at which a journal file is applied to the database: about 70,000 writes of 100 bytes. A larger transaction
 rewrites fewer pages for each row, but takes more memory and longer to replay. Commits slow down while both journal
@@ -533,7 +535,7 @@ JOURNAL_THROTTLE_FACTOR = 8
 """Scales the delay of commits to a journal file that is over its capacity. The delay is this factor, times the
 commit's share of the capacity, times the time that SQLite has spent on the other file so far. Commits therefore stop
 only if SQLite is some fifty times slower than the writers."""
-JOURNAL_AGE_MAX_S = 120.0
+JOURNAL_AGE_MAX_S = ERASE_DELAY_S
 """How long after its first commit a journal file is applied to the database and emptied, even if it is not full.
 
 Applying it writes about 70 kB, so the delay lets infrequent commits share that cost.

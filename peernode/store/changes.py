@@ -22,7 +22,7 @@ from peernode.protocol.core.rows import (
     ShardRows,
     StoreRow,
 )
-from peernode.protocol.keyspaces.definitions import SYSTEM_KEYSPACE
+from peernode.protocol.keyspaces.definitions import CONFLICT_LOG_KEYSPACE, SYSTEM_KEYSPACE
 from peernode.protocol.replica.store import Origin
 
 from .tables import ROOT
@@ -62,6 +62,7 @@ class Changes:
     __slots__ = (
         "blocks",
         "deleted_count",
+        "erases",
         "may_expire",
         "only_removes",
         "purges",
@@ -81,6 +82,8 @@ class Changes:
         """The total length of the values of these rows, in bytes."""
         self.deleted_count = 0
         """The number of tombstones and dropped entries among these rows."""
+        self.erases = False
+        """Whether one of these rows deletes a record of the history or the conflict log before it expires."""
         self.may_expire = False
         """Whether one of these values may have a TTL."""
         self.only_removes = False
@@ -109,6 +112,8 @@ class Changes:
                 entries[row.keyspace][row.key] = row
                 if row.value is None:
                     self.deleted_count += 1
+                    if row.keyspace == CONFLICT_LOG_KEYSPACE and not row.expires_ms:
+                        self.erases = True
                 else:
                     size += len(row.value)
                     if row.expires_ms:
@@ -146,6 +151,7 @@ class Changes:
         self.purges += later.purges
         self.row_count += later.row_count
         self.deleted_count += later.deleted_count
+        self.erases |= later.erases
         self.may_expire |= later.may_expire
         self.size += later.size
 

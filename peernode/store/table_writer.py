@@ -69,7 +69,7 @@ class ChangeWriter:
         self._root, self._shards = TableWriter(connection, ROOT_TABLES), TableWriter(connection, SHARD_TABLES)
 
     def write(self, changes: Changes, *, is_short_of_space: bool = False) -> bool:
-        """Write all changes, and return whether they complete the purge of a shard replica.
+        """Write all changes, and return whether they call for a sweep (eraser.py).
 
         With `is_short_of_space`, a delete frees the page of its value at once, which takes more time.
         """
@@ -83,11 +83,12 @@ class ChangeWriter:
         purged = [purge.replica for purge in changes.purges if purge_replica(self._connection, purge)]
         for replica in purged:
             self._shards.origin_ids.pop(replica, None)
+        if needs_sweep := bool(purged) or changes.erases:
             root.metadata[UNERASED_META_KEY] = b""
         for block in changes.blocks:  # these come first, because any other change to their keys is newer
             self._root.insert_block(block)
         self._root.write({ROOT: root}, is_short_of_space)
-        return bool(purged)
+        return needs_sweep
 
 
 class OriginIds(dict[Origin, int]):

@@ -16,15 +16,13 @@ from .schema import ReportProgress, sizes
 from .wal import DISK_FULL_CODES
 
 
-def vacuum_if_needed(
-    connection: sqlite3.Connection, path: Path, report: ReportProgress, *, force: bool = False
-) -> bool:
-    """Run VACUUM if most of the database is free pages, or with `force`. Return whether it succeeded.
+def vacuum_if_needed(connection: sqlite3.Connection, path: Path, report: ReportProgress) -> bool:
+    """Run VACUUM if most of the database is free pages. Return whether it succeeded.
 
     Nothing is done if the database is very large, or if the disk lacks space.
     """
     size, used = sizes(connection)
-    is_worth_it = (force or size - used >= max(used, VACUUM_FREE_BYTES_MIN)) and used <= VACUUM_BYTES_MAX
+    is_worth_it = size - used >= max(used, VACUUM_FREE_BYTES_MIN) and used <= VACUUM_BYTES_MAX
     if not is_worth_it or disk_usage(path.parent).free < 3 * used:
         return False
     report(f"compacting {path}: it has {size >> 20} MiB, of which {used >> 20} MiB are in use")

@@ -13,13 +13,13 @@ import os
 import sqlite3
 import time
 from collections.abc import Iterable
-from contextlib import suppress
+from contextlib import ExitStack, closing, suppress
 from pathlib import Path
 
 from peernode.protocol.core.effects import Stage
 from peernode.protocol.recovery.write_gate import RUN_META_KEY
 
-from ..limits import CHECK_AT_START_BYTES_MAX, DISK_FREE_BYTES_MIN, RESERVE_BELOW_BYTES
+from ..limits import CHECK_AT_START_BYTES_MAX, DISK_FREE_BYTES_MIN, ERASE_FREE_BYTES_MIN, RESERVE_BELOW_BYTES
 from ..memory_budget import FULL_BUDGET, MemoryBudget
 from ..migrations.database import WrongSchema, is_outdated, migrate
 from ..system.atomic_files import sync_directory
@@ -36,6 +36,7 @@ from .rollback_detection import CommitCounter
 from .schema import ReportProgress, sizes
 from .table_writer import ChangeWriter
 from .tables import ROOT
+from .unused_space import UnusedSpace
 from .vacuum import vacuum_if_needed
 from .wal import DISK_FULL_CODES, StorageFull, Wal
 
@@ -56,9 +57,11 @@ class StoreWriter:
         self.path, self.memory = path, memory
         self._connection = open_writer(path, report, memory.writer_cache_bytes)
         self.wal = Wal(self._connection, path)
+        self._closed_last = ExitStack()
         self._reserve = Reserve(path.parent)
         self.journal_files: list[JournalFile] = []
         self._journal_id = os.urandom(ID_BYTES)
+        self._secure_delete = ""
         self.can_append = False
         """Whether the journal is usable. The first `commit` makes it so, by storing the journal id."""
         try:
@@ -69,7 +72,8 @@ class StoreWriter:
 
     def _load(self, report: ReportProgress) -> None:
         """Replay the journal, shrink the database if that is due, and read the state that the next commit needs."""
-        self.eraser = Eraser(self._connection, self.wal)
+        unused_space = self._closed_last.enter_context(closing(UnusedSpace(self.path)))
+        self.eraser = Eraser(self._connection, self.wal, unused_space)
         self._tables = ChangeWriter(self._connection)
         self._counter = CommitCounter(self.path.parent)
         self._files = str(self.path), f"{self.path}-wal"
@@ -83,8 +87,7 @@ class StoreWriter:
             self._migrate(report)
         with suppress(StorageFull):  # the first commit tries again
             self._replay()
-        if vacuum_if_needed(self._connection, self.path, report, force=self.eraser.needs_vacuum()):
-            self.eraser.on_vacuumed()
+        if vacuum_if_needed(self._connection, self.path, report):
             self.wal.truncate()
             self._size = 0
         # Keep statement journals in memory: https://sqlite.org/tempfiles.html#statement_journal_files
@@ -212,6 +215,7 @@ class StoreWriter:
 
     def _close_files(self) -> None:
         self.wal.close()
+        self._closed_last.close()
         for file in self.journal_files:
             file.close()
 
@@ -233,7 +237,7 @@ class StoreWriter:
         while True:
             self.wal.truncate()
             try:
-                sync_s = self._transact(changes)
+                sync_s = self._transact(changes, is_retry=True)
             except StorageFull:
                 if not self._reserve.release(reserve_share):
                     self.keep_reserve()
@@ -242,15 +246,15 @@ class StoreWriter:
                 self.keep_reserve()
                 return sync_s
 
-    def _transact(self, changes: Changes) -> float:
+    def _transact(self, changes: Changes, *, is_retry: bool = False) -> float:
         try:
             self._connection.execute("BEGIN IMMEDIATE")
-            is_short_of_space = self.free_bytes() < RESERVE_BELOW_BYTES
-            if changes.purges or changes.stores.keys() != {ROOT}:
-                self.eraser.enable_secure_delete()
-            elif is_short_of_space:
-                self.eraser.spare_freed_pages()
-            has_purged = self._tables.write(changes, is_short_of_space=is_short_of_space)
+            free_bytes = self.free_bytes()
+            has_shard_rows = bool(changes.purges) or changes.stores.keys() != {ROOT}
+            self._overwrite_freed_pages(
+                has_shard_rows or (free_bytes >= ERASE_FREE_BYTES_MIN and not is_retry)
+            )
+            needs_sweep = self._tables.write(changes, is_short_of_space=free_bytes < RESERVE_BELOW_BYTES)
             started_s = time.monotonic()
             self._connection.execute("COMMIT")
         except sqlite3.OperationalError as error:
@@ -260,9 +264,15 @@ class StoreWriter:
                 self._connection.execute("ROLLBACK")
             self._tables = ChangeWriter(self._connection)  # forget the origins that were rolled back
             raise StorageFull(str(error)) from None
-        if has_purged:
-            self.eraser.on_purged()
+        if needs_sweep:
+            self.eraser.request_sweep()
         return time.monotonic() - started_s
+
+    def _overwrite_freed_pages(self, is_enabled: bool) -> None:
+        """Choose whether SQLite overwrites the pages that it frees, each of which then takes space in the WAL."""
+        if (mode := "ON" if is_enabled else "FAST") != self._secure_delete:
+            self._connection.execute(f"PRAGMA secure_delete={mode}").fetchall()
+            self._secure_delete = mode
 
 
 def _reserve_share(changes: Changes) -> float:

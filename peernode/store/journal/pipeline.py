@@ -18,6 +18,7 @@ from math import inf
 from typing import Protocol
 
 from ...limits import (
+    ERASE_DELAY_S,
     JOURNAL_AGE_MAX_S,
     JOURNAL_DELETE_DELAY_S,
     JOURNAL_DELETES_MAX,
@@ -68,13 +69,14 @@ class JournalListener(Protocol):
 class Segment:
     """The commits in one journal file. `capacity` is in bytes, and each row counts `JOURNAL_ROW_BYTES` extra."""
 
-    def __init__(self, number: int, file: JournalFile, capacity: int, due_s: float) -> None:
+    def __init__(self, number: int, file: JournalFile, capacity: int, started_s: float) -> None:
         self.number = number
         self.file = file
         self.capacity = capacity
         self.changes = Changes()
         self.last_commit = 0
-        self.due_s = due_s
+        self.started_s = started_s
+        self.due_s = started_s + JOURNAL_AGE_MAX_S
         """When the segment is to be applied."""
 
     @property
@@ -126,6 +128,7 @@ class CommitPipeline:
             self._listener.wait_for_reader()
             self._released_segment = self._last_segment
         self._needs_checkpoint = True
+        self._writer.eraser.schedule(ERASE_DELAY_S)
         return NO_SEGMENT, self._writer.commit(changes)
 
     def hurry(self) -> None:
@@ -156,7 +159,7 @@ class CommitPipeline:
             self._writer.wal.checkpoint_if_due()
             self._writer.keep_reserve()
         if self.due_in_s() == 0:
-            self._start_job()
+            self._start_job(seals=self._active is not None and self._active.due_s <= self._now_s())
 
     def finish(self) -> None:
         """Leave all data in the database file, and the journal and the WAL empty, unless the disk is full."""
@@ -164,7 +167,8 @@ class CommitPipeline:
             self._sealed.due_s = -inf
         with suppress(StorageFull):
             self._drain()
-        self._writer.eraser.erase()
+        if self._writer.eraser.due_in_s() is not None:
+            self._writer.eraser.erase()
         self._writer.wal.truncate()
 
     def _segment_for(self, changes: Changes) -> Segment | None:
@@ -179,7 +183,7 @@ class CommitPipeline:
             self._last_segment = number = self._last_segment + 1
             capacity = min(self._writer.memory.journal_segment_bytes, free_bytes // JOURNAL_SPACE_FACTOR)
             file = self._writer.journal_files[number % 2]
-            self._active = Segment(number, file, capacity, self._now_s() + JOURNAL_AGE_MAX_S)
+            self._active = Segment(number, file, capacity, self._now_s())
         return self._active
 
     def _append(self, segment: Segment, changes: Changes) -> float:
@@ -208,13 +212,13 @@ class CommitPipeline:
         while self._sealed is not None or self._active is not None:
             is_early = self._sealed is not None and self._now_s() < self._sealed.due_s
             if not is_early or self._free_bytes() > self._free_at_stall:
-                self._start_job()
+                self._start_job(seals=True)
                 self._collect(None)
             if self._stall_reason:
                 raise StorageFull(self._stall_reason)
 
-    def _start_job(self) -> None:
-        if self._sealed is None:
+    def _start_job(self, *, seals: bool) -> None:
+        if seals and self._sealed is None:
             self._sealed, self._active = self._active, None
         self._job_started_s = self._now_s()
         self._worker.start(partial(self._run_job, self._sealed))
@@ -225,6 +229,7 @@ class CommitPipeline:
             if segment.last_commit:
                 self._apply(segment)
             segment.file.clear()
+            self._writer.eraser.schedule(segment.started_s + ERASE_DELAY_S - self._now_s())
             self._writer.wal.checkpoint_if_due()
             self._writer.keep_reserve()
         if self._writer.eraser.due_in_s() == 0:

@@ -284,12 +284,8 @@ def test_a_purged_replica_leaves_no_trace(database: Database) -> None:
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("rows_max", [10, 10_000], ids=["compacted", "rewritten"])
-def test_erasure_resumes_after_a_restart(
-    database: Database, monkeypatch: pytest.MonkeyPatch, rows_max: int
-) -> None:
-    """An erasure that a reader has delayed, or that has too many rows to rewrite, completes at the next start."""
-    monkeypatch.setattr(eraser, "ERASE_ROWS_MAX", rows_max)
+def test_erasure_resumes_after_a_restart(database: Database) -> None:
+    """An erasure that a reader has delayed completes at the next start."""
     write_secrets(database)
     with database.reader.snapshot():
         database.reader.replicas()

@@ -46,7 +46,7 @@ class Sharded(StoreWriter):
 
     def __init__(self, path: Path) -> None:
         super().__init__(path)
-        self.eraser.due_in_s = lambda: 0.0 if self.eraser._is_pending else None  # type: ignore[method-assign]
+        self.eraser.due_in_s = lambda: 0.0 if self.eraser.is_sweeping else None  # type: ignore[method-assign]
 
 
 class MovesOften(StoreWriter):
