@@ -5,11 +5,11 @@ import { createInterface } from 'node:readline';
 const [packages, executablePath] = process.argv.slice(2);
 const require = createRequire(`${packages}/`);
 const browser = await require('playwright-core').chromium.launch({ executablePath, args: ['--no-proxy-server'] });
-const page = await browser.newPage({ viewport: { width: 1200, height: 800 } });
+const page = await (await browser.newContext({ viewport: { width: 1200, height: 800 } })).newPage();
 const errors = [];
 page.setDefaultTimeout(60_000); // DEADLINE_S of tests/waiting.py
 page.on('pageerror', (error) => errors.push(error.message));
-page.on('dialog', (dialog) => errors.push(dialog.message()) && dialog.dismiss());
+page.on('dialog', (dialog) => (dialog.type() === 'beforeunload' ? dialog.accept() : errors.push(dialog.message()) && dialog.dismiss()));
 
 async function violations() {
   await page.evaluate(require('axe-core').source);

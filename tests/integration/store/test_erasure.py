@@ -39,7 +39,7 @@ def traces(store):
 
 
 def replace_secrets(store, replacement):
-    """Write secrets of changing sizes, so that SQLite moves them between pages, and replace them. Return all values."""
+    """Write secrets of changing sizes, which SQLite moves between pages, and replace them. Return all values."""
     random, values = Random(1), {}
     for _ in range(4):
         for number in random.sample(range(KEYS), KEYS // 2):

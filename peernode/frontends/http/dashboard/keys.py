@@ -12,7 +12,8 @@ import trio
 
 from peernode.protocol.collections.packed import packed_kind
 from peernode.protocol.keyspaces.definitions import DEFAULT_KEYSPACE
-from peernode.protocol.keyspaces.policies import LWW
+from peernode.protocol.keyspaces.policies import FWW, LWW
+from peernode.protocol.kv.conflicts.siblings import MergedEntry
 from peernode.protocol.limits import KEY_BYTES_MAX, VALUE_BYTES_MAX
 
 from ....api.api import Api
@@ -78,6 +79,11 @@ async def key_details(api: Api, request: HttpRequest) -> HttpResponse:
         details = {"type": "counter" if _is_counter(item) else "string"}
     name = api.node.canonical_keyspace_name(keyspace)
     policy = next((keyspace.policy for keyspace in api.node.keyspaces() if keyspace.name == name), LWW)
+    # A read of an fww key succeeds despite its other versions, so no error carries their context.
+    if policy == FWW and isinstance(
+        entry := api.store.queries.get(name, params["key"], api.now()), MergedEntry
+    ):
+        details["context"] = entry.context
     return HttpResponse(encode_json(item | details | {"keyspace": name, "policy": policy}))
 
 

@@ -5,8 +5,9 @@ import { addBridgeKeyspaces, hasGrant, isInternal, read, session, whoami } from 
 import { withoutVerdicts } from "./modules/bridges.js";
 import { showClients } from "./modules/clients.js";
 import { showCluster, showTroubles } from "./modules/cluster.js";
+import { initControls } from "./modules/controls.js";
 import { byId, html, setText, setVisible, show } from "./modules/dom.js";
-import { closeStreams, followEvents } from "./modules/events.js";
+import { closeStreams, followEvents, initEvents } from "./modules/events.js";
 import { clock, countedExactly, duration, escapeInvisible, toBytes } from "./modules/format.js";
 import { initKeys, refreshKeys } from "./modules/keys.js";
 import { dropLeaves, refreshLeaves, unfoldMatches } from "./modules/leaves.js";
@@ -32,6 +33,7 @@ async function refresh() {
   if (thisRound !== round) return;
   if (identity.detail) return showFailure(identity);
   if (!session.grants.every((old) => identity.grants.some((it) => it.text === old.text))) {
+    window.onbeforeunload = null;
     return location.reload(); // a grant was removed, and the page may still show data that it covered
   }
   Object.assign(session, identity);
@@ -165,6 +167,8 @@ function showFailure({ status, detail }) {
   timer = setTimeout(refresh, RETRY_MS);
 }
 
+initControls();
+initEvents();
 initKeys();
 initSections();
 byId("members").onclick = askMember;

@@ -5,6 +5,7 @@ import { bytesOf, toQuery } from "./format.js";
 
 const TIMEOUT_MS = 30000;
 const WHOAMI_TIMEOUT_MS = 5000; // this request waits for no disk or peer, so it shows whether the daemon responds
+const PAGE_ITEMS_MAX = 200, PAGES_MAX = 20;
 const LEVELS = ["read", "write", "admin"];
 const READ_FAILED = "The request failed. If the daemon has exited, start it again: peernode run";
 const WRITE_FAILED = "The daemon did not respond. The change may or may not have been made.";
@@ -26,8 +27,38 @@ export const read = (path, query) => request(urlOf(path, query), {}, TIMEOUT_MS,
 export const whoami = () => request(urlOf("v1/rpc/auth.whoami"), post({}), WHOAMI_TIMEOUT_MS, READ_FAILED);
 
 // The key goes in the body, because a browser would remove the keys "." and ".." from a path.
-export const write = (method, { keyspace, key }, params) =>
+export const call = (method, { keyspace, key }, params) =>
   request(urlOf(`v1/rpc/${method}`), post({ keyspace, key_b64: btoa(key), ...params }), TIMEOUT_MS, WRITE_FAILED);
+
+// A write that keeps the replaced value in the key's history.
+export const write = (method, target, params) => call(method, target, { ...params, history: true });
+
+// Reads up to `itemsMax` items of a listing, as { items, next }. After a failure, it also has the fields of the error.
+export async function readPages(path, query, after, itemsMax) {
+  const items = [];
+  let page, pages = 0, next = after;
+  do {
+    page = await read(path, { ...query, after: next, limit: Math.min(PAGE_ITEMS_MAX, itemsMax - items.length) });
+    items.push(...(page.items ?? []));
+    next = bytesOf(page, "next");
+  } while (next && items.length < itemsMax && (!items.length || ++pages < PAGES_MAX));
+  return { ...page, items, next };
+}
+
+// Remembers the result of one expensive read, until it is old or another `id` is asked for.
+export function cached(maxAgeMs) {
+  let last = null;
+  return {
+    get(id, load) {
+      if (last?.id !== id || performance.now() > last.untilMs) {
+        const entry = (last = { id, untilMs: Infinity });
+        entry.result = load().finally(() => (entry.untilMs = performance.now() + maxAgeMs));
+      }
+      return last.result;
+    },
+    clear: () => (last = null),
+  };
+}
 
 export const errorText = ({ detail, hint }) => (hint ? `${detail} (${hint})` : detail);
 

@@ -2,9 +2,8 @@
 
 import { hasGrant, may } from "./api.js";
 import { bridgeRows } from "./bridges.js";
-import { byId, faint, html, line, note, show } from "./dom.js";
+import { byId, faint, html, line, link, note, show } from "./dom.js";
 import { bytesOf, countedExactly, display, duration, preview } from "./format.js";
-import { link } from "./keys.js";
 
 export function showClients({ locks, services, bridges, logins }, reports, leaves) {
   const limited = (isComplete) => !isComplete && "Limited to your grants.";

@@ -1,5 +1,6 @@
 // Shows the health of the cluster, its members and their links, the rates of this node, and the placement of shards.
 
+import { conflictCount } from "./conflicts.js";
 import { byId, faint, html, line, setText, setVisible, show, svg } from "./dom.js";
 import { counted, duration, number, preview } from "./format.js";
 import { sitesVerdict } from "./leaves.js";
@@ -24,18 +25,19 @@ export function showCluster(overview, { troubles, reports }, leaves) {
   showShards(overview);
 }
 
-// A member that was shut down is no problem for `health`, so the verdict names it.
+// A member that was shut down and a conflict are no problems for `health`, so the verdict names them.
 function showVerdict(overview, reports, troubles, leaves) {
   const away = awayIds(overview).size, absence = away && `${counted(away, "member")} ${away === 1 ? "is" : "are"} away`;
+  const caveat = [absence, conflictCount && `the keys have ${conflictCount}`].filter(Boolean).join(" and ");
   setVisible({ doctor: !leaves?.total || troubles.length });
   if (leaves?.total) {
-    const remark = troubles.length ? `the ${overview.members.length === 1 ? "server" : "cluster"} has problems` : absence;
+    const remark = troubles.length ? `the ${overview.members.length === 1 ? "server" : "cluster"} has problems` : caveat;
     const verdict = [sitesVerdict(leaves), remark].filter(Boolean).join(leaves.attention ? ", and " : ", but ");
     return showTroubles(verdict, troubles, `chain ${troubles.length || leaves.attention ? "dead" : "alive"}`, CHAIN_TROUBLES_MAX);
   }
   if (troubles.length) return showTroubles("Problems found", troubles, "dead");
-  if (!leaves) return showTroubles("Checking", [], "left");
-  showTroubles([verdictWithoutProblems(overview, reports), absence].filter(Boolean).join(", but "), [], "alive");
+  if (!leaves || conflictCount === null) return showTroubles("Checking", [], "left");
+  showTroubles([verdictWithoutProblems(overview, reports), caveat].filter(Boolean).join(", but "), [], "alive");
 }
 
 // A member that has not reported lately may have a problem.

@@ -1,7 +1,7 @@
 // Builds and updates elements. Stored data only ever becomes text nodes and attribute values, never markup.
 // All text passes through `build` or `setText`, which make its invisible characters visible.
 
-import { escapeInvisible } from "./format.js";
+import { escapeInvisible, toQuery } from "./format.js";
 
 const TEXT_ATTRIBUTES = ["aria-label", "title"];
 
@@ -19,6 +19,8 @@ export const svg = (tag, attributes, ...children) =>
   build(document.createElementNS(byId("ring").namespaceURI, tag), attributes, children);
 export const faint = (...words) => html("span", { class: "faint" }, words.filter(Boolean).join(" · "));
 export const line = (...children) => html("div", { class: "line" }, ...children);
+export const link = (target, isCurrent, ...children) =>
+  html("a", { href: `#${toQuery(target)}`, "data-id": toQuery(target), "aria-current": isCurrent }, ...children);
 export const note = (words) => html("li", { class: "faint" }, words);
 
 // Makes `items` the children of an element. The focus stays with the element that has the same `data-id`.

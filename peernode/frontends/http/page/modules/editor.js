@@ -1,11 +1,13 @@
-// Creates, changes and deletes one key, and undoes these writes.
+// Creates, changes, restores and deletes one key, and undoes these writes.
 //
 // A change or deletion names the version in the form, and a new key must be absent. Polling never replaces that
 // version: it only reports that a newer one exists.
 
-import { errorText, isInternal, may, read, write } from "./api.js";
+import { call, errorText, isInternal, may, read, write } from "./api.js";
+import { oneAtATime, settle } from "./controls.js";
 import { byId, faint, html, note, setText, setVisible, show } from "./dom.js";
 import { bytesOf, counted, display, duration, escapeInvisible, fromHex, preview, toBytes, toHex, toText, typedBytes } from "./format.js";
+import { recordOf, refreshHistory } from "./history.js";
 import { isJsonDocument, jsonErrorIndex } from "./json.js";
 import { canUndo, remember, undoLast } from "./undo.js";
 
@@ -13,17 +15,20 @@ const NEWER_VALUE_CHARS = 1000, ROWS_MIN = 4, ROWS_MAX = 16;
 const UNITS_MS = { ms: 1, s: 1e3, m: 6e4, min: 6e4, h: 36e5, d: 864e5 };
 const TYPE_NAMES = { counter: "counter", hash: "hash", set: "set", zset: "sorted set" };
 const STALE = "Nothing was written, because the key has changed since you opened it.";
+const NOT_KEPT = "The earlier value could not be kept in the history.";
 
 // A reason, written for the user, why the form was not saved.
 class Refusal extends Error {}
 
-// The open form: { keyspace, key, prefix, item, isNew, isBusy, format, newline, token }. `item` is the key as it was
+// The open form: { keyspace, key, prefix, item, isNew, isBusy, canRestore, format, newline, token }. `item` is the key as it was
 // loaded. Each load makes a new object, by which late responses are recognized.
 let form = { key: "" }, keyBrowser;
 
-// What was typed but not saved, as { format, text }, for each version of a key. Closing the form discards it.
+// What was typed but not saved, for each key and for a new key of each keyspace. A draft is a copy of its form, with
+// the `texts` of the fields. It keeps the version on which it is based. Closing the form discards it.
 const drafts = new Map();
-const draftId = ({ keyspace, key, item }) => JSON.stringify([keyspace, key, item?.version]);
+const draftId = ({ keyspace, key }) => JSON.stringify([keyspace, key]);
+const DRAFT_FIELDS = ["key", "value", "ttl", "amount"];
 
 const readKey = async ({ keyspace, key, token }) =>
   ({ ...await read("v1/overview/key", { keyspace, key, after: token }), readMs: Date.now() });
@@ -40,7 +45,7 @@ export async function syncEditor({ keyspace, key }) {
   const polled = form;
   if (!key || !form.item || form.isBusy || !may("read", keyspace, key)) return;
   if (isInternal(form.item.keyspace) && !byId("delete").hidden) return fill(form); // its bridge was not listed yet
-  const current = await readKey(polled);
+  const [current] = await Promise.all([readKey(polled), refreshHistory(polled)]);
   if (polled !== form || form.isBusy) return;
   if (!form.item.detail) showCurrent(current);
   else if (current.detail !== form.item.detail) fill({ ...form, item: current });
@@ -51,28 +56,60 @@ export function createKey(keyspace, prefix) {
   fill({ keyspace, key: "", prefix, isNew: true, item: { keyspace, type: "string" } });
   byId("key").value = display(prefix);
   byId("key").focus();
+  showDraft();
 }
 
 async function openKey({ keyspace, key, token }, outcome = "") {
   const opened = (form = { keyspace, key, token });
   setOutcome(key ? "" : outcome, "alive");
   setVisible({ editor: false, "no-key": !key });
+  refreshHistory(opened);
+  showDrafts();
   if (!key) return;
   const item = await readKey(opened);
   if (opened !== form) return;
-  fill({ ...opened, item });
+  fill({ ...opened, item: drafts.get(draftId(opened))?.item ?? item });
   byId("editor-title").focus();
   setOutcome(outcome, "alive");
-  const draft = drafts.get(draftId(form));
-  if (!draft) return;
-  showValue(bytesOf(item, "value"), draft.format);
-  byId("value").value = draft.text;
-  setOutcome("This value has changes that are not saved.");
+  if (outcome) settle("editor");
+  if (showDraft()) showCurrent(item);
 }
+
+// Drafts
 
 function onInput() {
   setAsking(false);
-  if (!form.isNew) drafts.set(draftId(form), { format: form.format, text: byId("value").value });
+  drafts.set(draftId(form), { ...form, texts: DRAFT_FIELDS.map((it) => byId(it).value) });
+}
+
+// Puts the draft of the open key into the form, and returns whether there is one.
+function showDraft() {
+  const draft = drafts.get(draftId(form));
+  if (!draft) return false;
+  Object.assign(form, { prefix: draft.prefix, newline: draft.newline });
+  setFormat(draft.format);
+  DRAFT_FIELDS.forEach((id, index) => (byId(id).value = draft.texts[index]));
+  setOutcome("This value has changes that are not saved.");
+  return true;
+}
+
+function showDrafts() {
+  const others = [...drafts].filter(([id]) => byId("editor").hidden || id !== draftId(form));
+  setVisible({ drafts: others.length });
+  show("draft-buttons", others.map(([id, { keyspace, key }]) =>
+    html("button", { type: "button", "data-id": id }, `${display(key) || "New key"}${keyspace === "default" ? "" : ` in ${keyspace}`}`)));
+}
+
+function openDraft({ target }) {
+  if (!target.matches("button")) return;
+  const { keyspace, key, prefix = "", isNew } = drafts.get(target.dataset.id);
+  if (isNew) keyBrowser.showNewKey(keyspace, prefix);
+  else keyBrowser.select(keyspace === form.keyspace ? { key } : { keyspace, key, prefix });
+}
+
+function discardDraft(edited) {
+  drafts.delete(draftId(edited));
+  showDrafts();
 }
 
 // The form
@@ -82,6 +119,7 @@ function fill(filled) {
   const isWritable = isNew || (item.version && !isInternal(item.keyspace) && may("write", item.keyspace, key));
   const isString = item.type === "string", isCounter = item.type === "counter";
   const isEditable = isWritable && isString && item.expires_in_ms !== 0 && item.policy !== "fww";
+  form.canRestore = isEditable || item.code === "not_found";
   byId("editor").reset();
   setText("editor-title", isNew ? "New key" : display(key));
   setText("remark", isNew ? "" : remark(item, key));
@@ -100,6 +138,8 @@ function fill(filled) {
     actions: true, save: isEditable || (isWritable && isCounter), delete: isWritable && !isNew, confirmation: false,
   });
   showMetadata(item);
+  showDrafts();
+  refreshHistory(form);
 }
 
 function remark(item, key) {
@@ -162,9 +202,13 @@ const withoutEscapes = (text) =>
 function showValue(bytes, format) {
   const text = format === "hex" ? toHex(bytes, " ").trim() : format === "text" ? editableText(bytes) : withEscapes(editableText(bytes));
   if (text === null) throw new Refusal("This value is not plain text, so it can be edited only as hexadecimal bytes.");
-  Object.assign(form, { format, newline: bytes.includes("\r\n") ? "\r\n" : "\n" });
+  form.newline = bytes.includes("\r\n") ? "\r\n" : "\n";
   byId("value").value = text;
-  byId("format").value = format;
+  setFormat(format);
+}
+
+function setFormat(format) {
+  form.format = byId("format").value = format;
   setVisible({ escapes: format === "escaped" });
 }
 
@@ -219,9 +263,11 @@ function changeUnlessBroken(edited) {
   ask(`The stored value is valid JSON, but the new one is not: ${mistake}.`, ["Keep editing", "value"], ["Save anyway", change]);
 }
 
-// A write replaces the TTL, so the time that remains is read just before it.
-async function change(edited) {
-  const params = { value_b64: btoa(enteredValue()), if_version: edited.item.version, decide: "available", ttl_ms: enteredTtlMs(undefined) };
+const change = (edited) => replace(edited, enteredValue(), enteredTtlMs(undefined), "Saved.");
+
+// A write replaces the TTL, so without `ttlMs`, the time that remains is read just before it.
+async function replace(edited, value, ttlMs, outcome) {
+  const params = { value_b64: btoa(value), if_version: edited.item.version, decide: "available", ttl_ms: ttlMs };
   if (params.ttl_ms === undefined) {
     const current = await readKey(edited);
     if (current.detail) return finish(edited, current);
@@ -229,14 +275,41 @@ async function change(edited) {
   }
   const result = await write("kv.put", edited, params);
   if (!result.detail) rememberWrite(edited, result.version, params.ttl_ms);
-  await finish(edited, result, edited.key, "Saved.");
+  await finish(edited, result, edited.key, outcome);
+}
+
+function restoreUnlessEdited(edited, record) {
+  if (!drafts.has(draftId(edited))) return restore(edited, record);
+  ask("Restoring discards the changes that you have not saved.", ["Keep editing", "value"], ["Restore", () => restore(edited, record)]);
+}
+
+async function restore(edited, record) {
+  const { keyspace, key, item } = edited, value = bytesOf(record, "value");
+  if (item.version) return replace(edited, value, undefined, "Restored.");
+  const result = await write("kv.put", edited, { value_b64: btoa(value), if_absent: true, decide: "available" });
+  if (!result.detail && canUndo(await readKey({ ...edited, token: result.token }))) remember({ keyspace, key, before: null, version: result.version });
+  await finish(edited, result, key, "Restored.");
+}
+
+function askToErase() {
+  const question = "Erase the earlier values of this key on all members, and those that lost a conflict? This cannot be undone.";
+  ask(question, ["Cancel", "erase"], ["Erase history", erase]);
+}
+
+async function erase(edited) {
+  const result = await call("kv.erase", edited);
+  if (result.detail) throw new Refusal(errorText(result));
+  keyBrowser.onWritten();
+  if (edited === form) await refreshHistory(edited);
+  setOutcome(`Erased the history of ${display(edited.key)}.`, "alive");
+  byId("outcome").focus();
 }
 
 // An increment overwrites nothing, so it needs no version.
 async function increment(edited) {
   const by = Number(byId("amount").value);
   if (!by || !Number.isSafeInteger(by)) throw new Refusal("Enter a whole number to add, such as 5 or -1.");
-  await finish(edited, await write("kv.incr", edited, { by }), edited.key, `Added ${by}.`);
+  await finish(edited, await call("kv.incr", edited, { by }), edited.key, `Added ${by}.`);
 }
 
 function askToDelete() {
@@ -247,11 +320,10 @@ function askToDelete() {
 async function remove(edited) {
   const result = await write("kv.delete", edited, { if_version: edited.item.version, decide: "available" });
   if (!result.detail) rememberWrite(edited, null);
-  await finish(edited, result, "", `Deleted ${display(edited.key)}.`);
+  await finish(edited, result, "", `Deleted ${display(edited.key)}.${result.history?.kept ? " Its value stays in the history." : ""}`);
 }
 
 function rememberWrite({ keyspace, key, item }, version, ttlMs) {
-  drafts.delete(draftId({ keyspace, key, item }));
   if (canUndo(item)) remember({ keyspace, key, before: item, version }, ttlMs);
 }
 
@@ -260,7 +332,7 @@ async function undo(edited) {
   setOutcome("Undoing…", "");
   const { keyspace, key, before, token, outcome, isUndone } = await undoLast();
   keyBrowser.onWritten();
-  if (edited === form && !form.isNew && !drafts.has(draftId(form)) && form.keyspace === keyspace && [key, ""].includes(form.key)) {
+  if (edited === form && !form.isNew && !(form.key && drafts.has(draftId(form))) && form.keyspace === keyspace && [key, ""].includes(form.key)) {
     const shown = isUndone && !before ? "" : key;
     await Promise.all([openKey({ keyspace, key: shown, token }), keyBrowser.select({ key: shown })]);
   }
@@ -273,14 +345,15 @@ async function undo(edited) {
 
 // Shows `key` after a write has succeeded. After a failure, the form keeps what the user has typed.
 async function finish(edited, result, key, outcome) {
-  if (!edited.isNew && ["conflict", "not_found"].includes(result.code)) {
+  if (!edited.isNew && ["conflict", "exists", "not_found"].includes(result.code)) {
     const current = await readKey(edited);
     if (edited === form && showCurrent(current)) throw new Refusal(STALE);
   }
   if (result.detail) throw new Refusal(errorText(result));
   keyBrowser.onWritten();
+  discardDraft(edited);
   if (edited !== form) return;
-  const opening = openKey({ keyspace: edited.keyspace, key, token: result.token }, outcome);
+  const opening = openKey({ keyspace: edited.keyspace, key, token: result.token }, result.history?.missed ? `${outcome} ${NOT_KEPT}` : outcome);
   if (!key) byId("outcome").focus();
   await Promise.all([opening, keyBrowser.select({ key })]);
 }
@@ -323,21 +396,30 @@ function ask(question, [no, returnId], [yes, action]) {
 const setAsking = (isAsking) => setVisible({ confirmation: isAsking, actions: !isAsking });
 
 function close() {
-  drafts.delete(draftId(form));
+  discardDraft(form);
   (byId("keys").querySelector("[aria-current=true]") ?? byId("keys-title")).focus();
   openKey({ keyspace: form.keyspace, key: "" });
   keyBrowser.select({ key: "" });
 }
 
-// `browser.select({ key })` puts a key into the URL, and `browser.onWritten()` is called after each write.
+// `browser.select({ key })` puts a key into the URL, `browser.showNewKey(keyspace, prefix)` opens the form for a new
+// one, and `browser.onWritten()` is called after each write.
 export function initEditor(browser) {
   keyBrowser = browser;
   byId("editor").onsubmit = handler(save);
   byId("format").onchange = handler(changeFormat);
-  byId("value").oninput = onInput;
+  for (const id of DRAFT_FIELDS) byId(id).oninput = onInput;
+  byId("draft-buttons").onclick = openDraft;
+  window.onbeforeunload = (event) => (drafts.size ? event.preventDefault() : undefined);
+  byId("records").onclick = (event) =>
+    event.target.matches("button") && handler((edited) => restoreUnlessEdited(edited, recordOf(event.target)))(event);
+  byId("erase").onclick = askToErase;
   byId("delete").onclick = askToDelete;
-  byId("undo").onclick = handler(undo);
-  byId("reload").onclick = () => openKey(form);
+  byId("undo").onclick = oneAtATime(handler(undo)); // it outlasts the form that it began with
+  byId("reload").onclick = () => {
+    discardDraft(form);
+    openKey(form);
+  };
   byId("close").onclick = close;
   byId("editor").onkeydown = (event) => {
     if (event.key === "Enter" && (event.ctrlKey || event.metaKey)) handler(save)(event);

@@ -1,21 +1,20 @@
-// The key browser: keyspaces, the tree of prefixes, one page of keys, and conflicts.
+// The key browser: keyspaces, the tree of prefixes, and one page of keys.
 //
 // The selection is kept in the URL, as in #keyspace=default&prefix=flags/&key=flags/beta. The tree is expanded only
 // along the selected prefix, with one page for each level, so its size does not depend on the number of keys.
 
-import { errorText, grantedPrefixes, hasGrant, isInternal, may, read, session, write } from "./api.js";
-import { byId, faint, html, line, note, setText, setVisible, show } from "./dom.js";
+import { errorText, grantedPrefixes, hasGrant, isInternal, may, read, session } from "./api.js";
+import { initConflicts, refreshConflicts } from "./conflicts.js";
+import { byId, faint, html, link, note, setVisible, show } from "./dom.js";
 import { createKey, initEditor, syncEditor } from "./editor.js";
-import { bytesOf, clock, display, fromQuery, preview, toQuery, typedBytes } from "./format.js";
+import { bytesOf, display, fromQuery, preview, toQuery, typedBytes } from "./format.js";
+import { forgetHistory, initHistory, refreshChanges } from "./history.js";
 
-const KEYS_MAX = 25, CONFLICTS_MAX = 10, TREE_DEPTH_MAX = 12, TREE_MAX_AGE_MS = 10000;
+const KEYS_MAX = 25, TREE_DEPTH_MAX = 12, TREE_MAX_AGE_MS = 10000;
 
 // The expanded levels of the tree by prefix, as { after, page, loadedMs }.
 const levels = new Map();
 let listed = {}, after = "", next = "", round = 0;
-
-export const link = (target, isCurrent, ...children) =>
-  html("a", { href: `#${toQuery(target)}`, "data-id": toQuery(target), "aria-current": isCurrent }, ...children);
 
 function keyspaceNames() {
   const granted = session.grants.filter((it) => it.scope === "keys").map((it) => it.keyspace);
@@ -33,7 +32,7 @@ function selection() {
 export async function refreshKeys() {
   const thisRound = ++round, selected = selection(), { keyspace, prefix } = selected;
   setVisible({ browser: keyspace, "conflicts-card": keyspace, skip: keyspace });
-  if (!keyspace) return;
+  if (!keyspace) return refreshConflicts(selected);
   if (keyspace !== listed.keyspace) levels.clear();
   if (keyspace !== listed.keyspace || prefix !== listed.prefix) after = "";
   listed = selected;
@@ -43,7 +42,8 @@ export async function refreshKeys() {
     syncEditor(selected),
     readKeys(selected).then(ifCurrent(showKeys)),
     readTree(selected).then(ifCurrent(showTree)),
-    readConflicts(selected).then(ifCurrent(showConflicts)),
+    refreshConflicts(selected),
+    refreshChanges(selected),
   ]);
 }
 
@@ -131,42 +131,6 @@ function turnTreePage({ target }) {
   refreshKeys();
 }
 
-// Conflicts
-
-async function readConflicts({ keyspace, prefix }) {
-  if (!may("read", keyspace, prefix)) return { detail: "Select a prefix that you may read." };
-  const range = hasGrant("read", "all-keys") ? {} : { keyspace, prefix }, items = [];
-  let page = {};
-  do {
-    page = await read("v1/conflicts", { ...range, limit: CONFLICTS_MAX, after: bytesOf(page, "next") });
-    items.push(...(page.items ?? []));
-  } while (bytesOf(page, "next") && items.length < CONFLICTS_MAX);
-  return { ...page, items };
-}
-
-function showConflicts({ items = [], detail }) {
-  show("conflicts", items.map((conflict) => {
-    const { keyspace } = conflict, key = bytesOf(conflict, "key");
-    const siblings = conflict.siblings.map((sibling) => {
-      const label = `Keep ${preview(sibling, "value", 20)} from ${sibling.origin} for ${display(key)}`;
-      return html("div", { class: "sibling" },
-        html("div", {}, html("pre", {}, sibling.value === null ? "(no value to show)" : preview(sibling, "value")),
-          faint(sibling.origin, clock(sibling.modified_ms), sibling.current && "returned by reads", sibling.came_back && "resurrected")),
-        may("write", keyspace, key) && !isInternal(keyspace)
-          && html("button", { type: "button", "aria-label": label, "data-id": toQuery({ keyspace, key, take: sibling.version }) }, "Keep"));
-    });
-    return html("li", {}, line(html("strong", {}, html("code", {}, display(key))), faint(keyspace)), siblings);
-  }), detail ?? (hasGrant("read", "all-keys") ? "No conflicts between concurrent writes." : "No conflicts below the selected prefix."));
-}
-
-async function resolveConflict({ target: button }) {
-  if (!button.matches("button")) return;
-  const { take, ...target } = fromQuery(button.dataset.id), result = await write("kv.resolve", target, { take });
-  setText("settled", errorText(result) ?? button.ariaLabel.replace("Keep", "Kept"), result.detail ? "dead" : "alive");
-  byId("conflicts-title").focus();
-  refreshKeys();
-}
-
 // Navigation
 
 function navigate(changes, method = "pushState") {
@@ -183,13 +147,23 @@ function turnPage(from) {
   refreshKeys();
 }
 
+function onWritten() {
+  for (const level of levels.values()) level.page = null;
+  forgetHistory();
+}
+
+function showNewKey(keyspace, prefix) {
+  navigate({ keyspace, prefix, key: "" });
+  createKey(keyspace, may("write", keyspace, prefix) ? prefix : grantedPrefixes("write", "keys", keyspace)[0]);
+}
+
 export function initKeys() {
-  initEditor({
-    select: navigate,
-    onWritten() {
-      for (const level of levels.values()) level.page = null;
-    },
+  initEditor({ select: navigate, showNewKey, onWritten });
+  initConflicts(() => {
+    onWritten();
+    return refreshKeys();
   });
+  initHistory();
   window.onhashchange = () => {
     byId("prefix").value = display(selection().prefix);
     if (session.user) refreshKeys();
@@ -201,10 +175,5 @@ export function initKeys() {
   byId("first").onclick = () => turnPage("");
   byId("next").onclick = () => turnPage(next);
   byId("tree").onclick = turnTreePage;
-  byId("conflicts").onclick = resolveConflict;
-  byId("new").onclick = () => {
-    const { keyspace, prefix } = selection();
-    navigate({ key: "" });
-    createKey(keyspace, may("write", keyspace, prefix) ? prefix : grantedPrefixes("write", "keys", keyspace)[0]);
-  };
+  byId("new").onclick = () => showNewKey(selection().keyspace, selection().prefix);
 }

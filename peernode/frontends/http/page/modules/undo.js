@@ -4,6 +4,7 @@
 // write deleted it or its TTL has ended.
 
 import { errorText, write } from "./api.js";
+import { settle } from "./controls.js";
 import { setText, setVisible } from "./dom.js";
 import { bytesOf, display } from "./format.js";
 
@@ -55,6 +56,7 @@ const describe = ({ keyspace, key, before, version }) =>
   `${!before ? "creating" : version ? "saving" : "deleting"} ${display(key)}${keyspace === "default" ? "" : ` in ${keyspace}`}`;
 
 function showButton() {
+  settle("undo");
   setVisible({ undo: steps.length });
   if (steps.length) setText("undo", `Undo ${describe(steps.at(-1))}`);
 }
