@@ -14,7 +14,7 @@ from ..access.users import add_user
 from ..harness.daemons import Daemons, cut
 from ..harness.ordering import await_first_syncs
 from ..redis.packages.installed import INSTALL_S_MAX
-from .browser import MARKUP, Browser, check_layout, open_key, submit
+from .browser import MARKUP, Browser, check_layout, delete, open_key, submit
 from .http_client import HttpClient
 
 pytestmark = pytest.mark.timeout(INSTALL_S_MAX + 120)

@@ -204,6 +204,8 @@ def test_unsaved_text_is_kept_until_the_form_is_closed(browser: Browser, node: C
     undo(browser)
     assert (node.get("typed").value, browser("page.inputValue('#value')")) == (b"one", "three")
     browser("page.click('#close')")
+    browser.wait_for_text("#question", "Discard")
+    browser("page.click('#confirm')")
     open_key(browser, "typed")
     assert browser("page.inputValue('#value')") == "one"
 

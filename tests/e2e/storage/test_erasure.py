@@ -6,9 +6,13 @@ from contextlib import suppress
 
 import pytest
 
+from peernode.limits import ERASE_STEP_PAGES
+from peernode.store.schema import PAGE_BYTES
+
 from ...waiting import wait_until
 from ..harness.daemons import Daemon, Daemons
 from ..harness.journal import await_applied
+from ..harness.ordering import await_first_syncs
 from ..harness.patched_daemon import patched
 
 TRUSTS_CLOCK = "from peernode.protocol.gc import expired_values; expired_values.JUMP_HOLD_S = 0\n"
@@ -57,3 +61,23 @@ def test_dead_values_leave_all_files(daemons: Daemons, patch: str, is_busy: bool
 
         wait_until(is_erased)
         assert node.get("large/1999").value == b"public" * 39
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("policy", ["lww", "coordinated", "primary"])
+def test_an_erased_history_leaves_all_members(daemons: Daemons, policy: str) -> None:
+    """That also holds for databases that are too large to be swept after every write."""
+    a = daemons("a").start()
+    b = daemons("b").start("--seed", a.address)
+    await_first_syncs(a, b)
+    with a.connect() as node:
+        node.create_keyspace("app", policy, voters=None if policy == "lww" else ["a", "b"])
+        node.put_many((f"filler/{number}", bytes(PAGE_BYTES)) for number in range(ERASE_STEP_PAGES))
+        for key, value in (("small", b"secret" * 5), ("large", b"secret" * 17_000)):
+            node.put(key, value, keyspace="app")
+            node.call("kv.put", keyspace="app", key=key, value="public", history=True)
+        for daemon in (a, b):
+            wait_until(lambda it=daemon: files_with(it, b"secret" * 100))
+            await_applied(daemon)
+        assert node.call("kv.erase", keyspace="app", prefix="")["erased"] == 2
+        wait_until(lambda: not files_with(a, b"secret") + files_with(b, b"secret"))

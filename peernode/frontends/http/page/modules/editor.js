@@ -297,11 +297,16 @@ function askToErase() {
 }
 
 async function erase(edited) {
-  const result = await call("kv.erase", edited);
-  if (result.detail) throw new Refusal(errorText(result));
+  let result = {};
+  do {
+    result = await call("kv.erase", edited, { after: result.next, after_b64: result.next_b64 });
+    if (result.detail) throw new Refusal(errorText(result));
+  } while (bytesOf(result, "next"));
   keyBrowser.onWritten();
   if (edited === form) await refreshHistory(edited);
-  setOutcome(`Erased the history of ${display(edited.key)}.`, "alive");
+  const absent = result.unreachable.join(", "), erased = `Erased the history of ${display(edited.key)}.`;
+  if (absent) setOutcome(`${erased} Erase it again once these members are reachable: ${absent}.`, "suspect");
+  else setOutcome(erased, "alive");
   byId("outcome").focus();
 }
 
@@ -395,6 +400,11 @@ function ask(question, [no, returnId], [yes, action]) {
 
 const setAsking = (isAsking) => setVisible({ confirmation: isAsking, actions: !isAsking });
 
+function closeUnlessEdited() {
+  if (!drafts.has(draftId(form))) return close();
+  ask("Discard the changes that you have not saved?", ["Keep editing", "close"], ["Discard", close]);
+}
+
 function close() {
   discardDraft(form);
   (byId("keys").querySelector("[aria-current=true]") ?? byId("keys-title")).focus();
@@ -420,7 +430,7 @@ export function initEditor(browser) {
     discardDraft(form);
     openKey(form);
   };
-  byId("close").onclick = close;
+  byId("close").onclick = closeUnlessEdited;
   byId("editor").onkeydown = (event) => {
     if (event.key === "Enter" && (event.ctrlKey || event.metaKey)) handler(save)(event);
   };
