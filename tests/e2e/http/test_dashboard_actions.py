@@ -52,7 +52,7 @@ def click_again(browser: Browser, selector: str) -> int:
     browser("""page.evaluate(() => {
       const send = fetch;
       window.requests = 0;
-      window.fetch = (...it) => ((requests += window.event instanceof MouseEvent), send(...it));
+      window.fetch = (...it) => ((requests += ['click', 'submit'].includes(window.event?.type)), send(...it));
     })""")
     browser("page.mouse.down({clickCount: 2}).then(() => page.mouse.up({clickCount: 2}))")
     return browser("page.evaluate('requests')")

@@ -71,7 +71,7 @@ def test_an_erased_history_leaves_all_members(daemons: Daemons, policy: str) -> 
     b = daemons("b").start("--seed", a.address)
     await_first_syncs(a, b)
     with a.connect() as node:
-        node.create_keyspace("app", policy, voters=None if policy == "lww" else ["a", "b"])
+        node.create_keyspace("app", policy, voters=None if policy == "lww" else ["a"])
         node.put_many((f"filler/{number}", bytes(PAGE_BYTES)) for number in range(ERASE_STEP_PAGES))
         for key, value in (("small", b"secret" * 5), ("large", b"secret" * 17_000)):
             node.put(key, value, keyspace="app")
