@@ -15,7 +15,6 @@ from .source_files import ROOT, assert_none, nodes_of, python_files, tree_of, vi
 EXCEPTIONS = {
     ("peernode/migrations/losses.py", "line"): "old files hold these sentences without a kind",
     ("peernode/migrations/sql_sync.py", "reason"): "old tables hold these sentences without a kind",
-    ("peernode/frontends/http/connection.py", "illegal header"): "h11 has no error codes",
     ("peernode/frontends/redis/lua/worker.py", "not enough memory"): "Lua has no error codes",
     ("peernode/bridges/sqlite_damage.py", "TREE_HEADING"): "SQLite's findings have no codes",
     ("peernode/bridges/sqlite_damage.py", "UNUSED_PAGE"): "SQLite's findings have no codes",

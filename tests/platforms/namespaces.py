@@ -28,7 +28,7 @@ ip link set lo up
 """
 """The script that runs first. `$0` is the directory of unpacked packages."""
 
-FORMER_DEPENDENCIES = ("pathspec",)
+FORMER_DEPENDENCIES = ("h11", "pathspec")
 """What 1.0 needs, and today's code does not."""
 
 

@@ -74,7 +74,8 @@ async def call_method(api: Api, method: str, params: dict[str, Any], sink: Notif
         await writes.start_together(start)
     else:
         start()
-    await done.wait()
+    if not outcomes:
+        await done.wait()
     outcome = outcomes.pop()
     if callable(outcome):
         async with HTTP_PACING.get(api):
@@ -87,6 +88,8 @@ async def call_method(api: Api, method: str, params: dict[str, Any], sink: Notif
 
 def params_of(request: HttpRequest, method: str) -> dict[str, Any]:
     """Convert a request's query parameters to the types that `method` expects. Raises `HttpError`."""
+    if not request.query:
+        return {}
     types = scalar_fields(METHODS[method].params)
     params: dict[str, Any] = {}
     for name, raw in request.query.items():

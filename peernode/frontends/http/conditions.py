@@ -58,7 +58,7 @@ def failed_precondition(headers: Mapping[str, str], current: Validators | None) 
 
 def conditional_response(headers: Mapping[str, str], response: HttpResponse) -> HttpResponse:
     """Apply the preconditions of a GET or HEAD request to its response, which may become a 304 or a 412."""
-    if response.status != HTTPStatus.OK:
+    if PRECONDITIONS.isdisjoint(headers) or response.status != HTTPStatus.OK:
         return response
     etag = response.headers.get("etag")
     failed = failed_precondition(headers, Validators(etag and etag.strip('"'), response.modified_ms))

@@ -4,12 +4,14 @@ from __future__ import annotations
 
 from contextlib import suppress
 from dataclasses import dataclass
+from functools import lru_cache
 from ipaddress import ip_address
 
 from ...net.address import join_address
 from ...net.listen_addresses import Listener
 from ...net.server_certificate import ServerCertificate
 
+ADDRESS_CHARS_MAX = 255
 DEFAULT_PORT = 7750
 TAG = "http"
 """The member tag that advertises a node's HTTP address: `HOST:PORT`, or `:PORT` for the host of its peer address."""
@@ -47,7 +49,14 @@ class HttpConfig:
         responses. An IP address cannot be rebound.
         """
         name = host[1:].partition("]")[0] if host.startswith("[") else host.partition(":")[0]
-        with suppress(ValueError):
-            return ip_address(name) is not None
+        if len(name) <= ADDRESS_CHARS_MAX and is_ip_address(name):
+            return True
         name = name.lower().removesuffix(".")
         return name in self.hosts or (self.certificate is not None and name in self.certificate.current.names)
+
+
+@lru_cache(maxsize=16)
+def is_ip_address(name: str) -> bool:
+    with suppress(ValueError):
+        return ip_address(name) is not None
+    return False

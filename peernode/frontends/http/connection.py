@@ -1,14 +1,15 @@
-"""One HTTP/1.1 server connection, parsed by h11, with timeouts and bounded buffers."""
+"""One HTTP/1.1 server connection, with timeouts and bounded buffers."""
 
 from __future__ import annotations
 
+import time
 from collections.abc import Callable
 from contextlib import suppress
 from email.utils import formatdate
+from functools import lru_cache
 from http import HTTPStatus
 from math import inf
 
-import h11
 import trio
 
 from peernode.protocol.errors import RequestError
@@ -17,9 +18,10 @@ from peernode.protocol.limits import VALUE_BYTES_MAX
 from ...limits import HTTP_HEAD_BYTES_MAX, HTTP_LINGER_S, HTTP_WAIT_S, RECEIVE_BYTES_MAX
 from ...system.epoll import has_stopped_sending
 from ...system.loopback_peer import loopback_peer_uid
-from .https_stream import HttpsStream
+from .client_stream import ClientStream
 from .messages import HttpError, HttpResponse
 from .pacer import wait_for_slice
+from .parser import RequestHead, RequestParser, malformed
 
 DEFAULT_HEADERS = {
     "cache-control": "no-cache",
@@ -29,6 +31,9 @@ DEFAULT_HEADERS = {
 }
 """The default headers of every response. They stop browsers from treating stored values as pages or scripts."""
 RESPONSE_START = b"HTTP/1.1 "
+STATUS_LINES = {status.value: f"HTTP/1.1 {status.value} {status.phrase}" for status in HTTPStatus}
+NO_HEAD = RequestHead("", "", {}, 0, is_http_1_0=True, keeps_alive=False)
+"""Stands for a request that could not be parsed."""
 HANG_UP_POLL_S = 0.05
 """How often a connection whose client has stopped sending is checked for a reset."""
 RESET_POLLS = 20
@@ -45,6 +50,19 @@ def too_large(bytes_max: int) -> HttpError:
     )
 
 
+@lru_cache(maxsize=1)
+def http_date(time_s: int) -> str:
+    return formatdate(time_s, usegmt=True)
+
+
+def encode_head(status: int, headers: dict[str, str]) -> bytes:
+    """Return the status line and headers of a response. Raises `ValueError` if a header could break its line."""
+    lines = [STATUS_LINES[status], *map(": ".join, headers.items())]
+    if not "".join(lines).isprintable():
+        raise ValueError("a response header has a control character")
+    return ("\r\n".join(lines) + "\r\n\r\n").encode("ascii")
+
+
 class HttpDisconnected(Exception):
     """The HTTP client has disconnected or timed out."""
 
@@ -55,10 +73,10 @@ class HttpConnection:
     All methods may raise `HttpDisconnected`. Those that read also raise `HttpError` for an invalid request.
     """
 
-    def __init__(self, stream: trio.SocketStream | HttpsStream) -> None:
+    def __init__(self, stream: ClientStream) -> None:
         self._stream = stream
-        self._h11 = h11.Connection(h11.SERVER, max_incomplete_event_size=HTTP_HEAD_BYTES_MAX)
-        self._is_head = False
+        self._parser = RequestParser()
+        self._head, self._has_read_body = NO_HEAD, False
         self._sent_ahead = b""
 
     @property
@@ -74,40 +92,45 @@ class HttpConnection:
         sock = self._stream.socket
         return loopback_peer_uid(sock.family, sock.getsockname()[:2], sock.getpeername()[:2])
 
-    async def read_head(self) -> h11.Request:
+    async def read_head(self) -> RequestHead:
         """Read the request line and headers of the next request."""
-        self._is_head = False
-        event = await self._next_event(trio.current_time() + HTTP_WAIT_S)
-        if not isinstance(event, h11.Request):
-            raise HttpDisconnected
-        self._is_head = event.method == b"HEAD"
-        return event
+        self._head, self._has_read_body = NO_HEAD, False
+        deadline_s = trio.current_time() + HTTP_WAIT_S
+        while (head := self._parser.take_head()) is None:
+            await self._receive_more(deadline_s)
+        self._head = head
+        return head
 
-    async def read_body(self, length: int, bytes_max: int, on_large: Callable[[], None]) -> bytes:
-        """Read a request body of up to `bytes_max` bytes. `length` is the Content-Length, or 0 if absent.
+    async def read_body(self, bytes_max: int, on_large: Callable[[], None]) -> bytes:
+        """Read a request body of up to `bytes_max` bytes.
 
         `on_large` is called when the body outgrows a single value, and may raise `HttpError`.
         """
-        if length > bytes_max:
+        head = self._head
+        if head.length == 0:
+            self._has_read_body = True
+            return b""
+        if head.length is not None and head.length > bytes_max:
             raise too_large(bytes_max)
-        if self._h11.they_are_waiting_for_100_continue:
-            await self._send(h11.InformationalResponse(status_code=HTTPStatus.CONTINUE, headers=[]))
+        if "100-continue" in head.headers.get("expect", "").lower() and not head.is_http_1_0:
+            await self._send(b"HTTP/1.1 100 Continue\r\n\r\n")
         body, deadline_s = bytearray(), trio.current_time() + HTTP_WAIT_S
-        while isinstance(event := await self._next_event(deadline_s), h11.Data):
-            body += event.data
+        while True:
+            is_complete = self._parser.take_body(body)
             if len(body) > bytes_max:
                 raise too_large(bytes_max)
             if len(body) > VALUE_BYTES_MAX:
                 on_large()
-        return bytes(body)
+            if is_complete:
+                self._has_read_body = True
+                return bytes(body)
+            await self._receive_more(deadline_s)
 
     async def wait_closed(self) -> None:
         """Return when the client stops sending, or has sent too much ahead of a response that is pending."""
         with suppress(HttpDisconnected):
-            while len(self._h11.trailing_data[0]) <= HTTP_HEAD_BYTES_MAX and (
-                data := await self._receive(inf)
-            ):
-                self._h11.receive_data(data)
+            while len(self._parser.buffer) <= HTTP_HEAD_BYTES_MAX and (data := await self._receive(inf)):
+                self._parser.buffer += data
 
     async def check_still_waiting(self) -> None:
         """Raise `HttpDisconnected` if the client has disconnected since it sent its request.
@@ -136,7 +159,7 @@ class HttpConnection:
     async def respond(self, response: HttpResponse) -> bool:
         """Send a response, and return whether the connection can be reused for another request."""
         headers = DEFAULT_HEADERS | {
-            "date": formatdate(usegmt=True),
+            "date": http_date(int(time.time())),
             "content-type": response.media_type,
             **response.headers,
         }
@@ -144,21 +167,18 @@ class HttpConnection:
             del headers["content-type"]
         elif response.stream is None:
             headers["content-length"] = str(len(response.body))
-        if response.stream is not None or self._h11.their_state is not h11.DONE:
+        elif not self._head.is_http_1_0:
+            headers["transfer-encoding"] = "chunked"
+        is_reusable = response.stream is None and self._has_read_body and self._head.keeps_alive
+        if not is_reusable:
             headers["connection"] = "close"
-        status = HTTPStatus(response.status)
-        head = h11.Response(status_code=status, reason=status.phrase, headers=list(headers.items()))
-        if response.stream is not None and not self._is_head:
-            await self._send(head)
+        has_body = self._head.verb != "HEAD"
+        await self._send(encode_head(response.status, headers) + (response.body if has_body else b""))
+        if response.stream is not None and has_body:
             await self._stream_body(response)
-            return False
-        body = [h11.Data(response.body)] if response.body and not self._is_head else []
-        await self._send(head, *body, h11.EndOfMessage())
-        if self._h11.our_state is not h11.DONE or self._h11.their_state is not h11.DONE:
+        elif not is_reusable:
             await self._linger()
-            return False
-        self._h11.start_next_cycle()
-        return True
+        return is_reusable
 
     async def _stream_body(self, response: HttpResponse) -> None:
         assert response.stream is not None
@@ -170,15 +190,19 @@ class HttpConnection:
 
             nursery.start_soon(cancel_on_disconnect)
             with suppress(HttpDisconnected):
-                await response.stream(lambda chunk: self._send(h11.Data(chunk)))
+                await response.stream(self._send_chunk)
             nursery.cancel_scope.cancel()
+
+    async def _send_chunk(self, chunk: bytes) -> None:
+        await self._send(chunk if self._head.is_http_1_0 else b"%x\r\n%b\r\n" % (len(chunk), chunk))
+        await trio.lowlevel.checkpoint()
 
     async def _linger(self) -> None:
         """Shut down the sending side, and briefly discard input before closing (RFC 9112, 9.6).
 
         Closing with unread input would reset the connection before the client has read the response.
         """
-        with trio.move_on_after(HTTP_LINGER_S), suppress(trio.BrokenResourceError):
+        with trio.move_on_after(HTTP_LINGER_S), suppress(OSError):
             await self._stream.send_eof()
             await self._drop_input()
 
@@ -187,33 +211,27 @@ class HttpConnection:
             while await self._receive(inf):
                 pass
 
-    async def _next_event(self, deadline_s: float) -> object:
-        try:
-            while (event := self._h11.next_event()) is h11.NEED_DATA:
-                self._h11.receive_data(await self._receive(deadline_s))
-                await wait_for_slice()
-        except h11.RemoteProtocolError as error:
-            cause, hint = str(error)[:100], ""
-            if cause.startswith("illegal header"):  # h11 quotes the header, which may hold a password
-                cause = "a header is malformed"
-                hint = "if a password comes from a file, remove any carriage return or line break from it"
-            request_error = RequestError(
-                "invalid", f"the request is not valid HTTP/1.1, or is too large: {cause}", hint
-            )
-            raise HttpError(request_error, error.error_status_hint) from None
-        return event
+    async def _receive_more(self, deadline_s: float) -> None:
+        if data := await self._receive(deadline_s):
+            self._parser.buffer += data
+            await wait_for_slice()
+        elif self._parser.buffer or self._head is not NO_HEAD:
+            raise malformed("it is incomplete")
+        else:
+            raise HttpDisconnected
 
     async def _receive(self, deadline_s: float) -> bytes:
-        with trio.move_on_at(deadline_s), suppress(trio.BrokenResourceError):
-            return await self._stream.receive_some(min(RECEIVE_BYTES_MAX, HTTP_HEAD_BYTES_MAX))
-        raise HttpDisconnected
+        try:
+            return await self._stream.receive_some(min(RECEIVE_BYTES_MAX, HTTP_HEAD_BYTES_MAX), deadline_s)
+        except OSError:
+            raise HttpDisconnected from None
 
-    async def _send(self, *events: h11.Event) -> None:
+    async def _send(self, data: bytes) -> None:
         sent_ahead, self._sent_ahead = self._sent_ahead, b""
-        await self._write(b"".join(self._h11.send(event) or b"" for event in events).removeprefix(sent_ahead))
+        await self._write(data.removeprefix(sent_ahead))
 
     async def _write(self, data: bytes) -> None:
-        with trio.move_on_after(HTTP_WAIT_S), suppress(trio.BrokenResourceError):
-            await self._stream.send_all(data)
-            return
-        raise HttpDisconnected
+        try:
+            await self._stream.send_all(data, trio.current_time() + HTTP_WAIT_S)
+        except OSError:
+            raise HttpDisconnected from None

@@ -12,10 +12,10 @@ from ...limits import HTTP_CLIENTS_MAX, HTTP_LARGE_RESPONSES_MAX, HTTP_SEND_BUFF
 from ...net.listener import accept
 from ...runtime.connection_limit import ClientPort, ConnectionLimit, Permits, Slot, host_client
 from ..tls_socket import TlsSocket
+from .client_stream import ClientStream
 from .config import HttpConfig
 from .connection import HttpConnection
 from .dashboard.bridge_memory import BRIDGE_MEMORY
-from .https_stream import HttpsStream
 from .session import HttpSession
 
 
@@ -36,15 +36,12 @@ async def serve(config: HttpConfig, api: Api | None) -> None:
 
     async def serve_stream(stream: trio.SocketStream, slot: Slot, address: str) -> None:
         stream.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, HTTP_SEND_BUFFER_BYTES)
-        if config.certificate is None:
-            await HttpSession(config, api, HttpConnection(stream), slot, large).serve()
-            return
-        detached = socket.socket(fileno=stream.socket.detach())
-        detached.setblocking(False)
-        tls = TlsSocket(detached, config.certificate, "http", address)
-        with closing(HttpsStream(tls)) as encrypted:
-            if await tls.handshake(handshake_turn):
-                await HttpSession(config, api, HttpConnection(encrypted), slot, large).serve()
+        wire = socket.socket(fileno=stream.socket.detach())
+        wire.setblocking(False)
+        tls = None if config.certificate is None else TlsSocket(wire, config.certificate, "http", address)
+        with closing(ClientStream(tls or wire)) as client:
+            if tls is None or await tls.handshake(handshake_turn):
+                await HttpSession(config, api, HttpConnection(client), slot, large).serve()
 
     def on_accept_error(error: OSError) -> None:
         if api is not None:

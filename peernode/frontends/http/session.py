@@ -6,7 +6,6 @@ from contextlib import suppress
 from http import HTTPStatus
 from urllib.parse import parse_qsl, unquote_to_bytes
 
-import h11
 import trio
 
 from peernode.protocol.errors import RequestError
@@ -34,6 +33,7 @@ from .local_users import check_local_user
 from .messages import JSON, HttpError, HttpRequest, HttpResponse, invalid
 from .node_status import response_without_node
 from .pacer import wait_for_slice
+from .parser import RequestHead
 from .routes import KEY, ROUTES, HttpRoute
 from .streams import empty_stream, is_event_source
 
@@ -53,6 +53,10 @@ HTTP_STREAM_BYTES = HTTP_STREAMS_BYTES_MAX // HTTP_STREAMS_MAX
 """What a stream counts towards the memory of all clients: its share of what the streams can leave unread."""
 VARIABLE_PATHS = {route.path.partition("{")[0]: route.path for route in ROUTES if "{" in route.path}
 """The paths that end in a variable, by their fixed beginning."""
+ROUTES_BY_PATH = {
+    path: {route.verb: route for route in ROUTES if route.path == path}
+    for path in {route.path for route in ROUTES}
+}
 HANG_UP_CHECK_S = 0.01
 """How long a POST runs before its connection is watched for a disconnect. Most end sooner, and save that cost."""
 
@@ -104,8 +108,8 @@ class HttpSession:
         headers: dict[str, str] = {}
         try:
             head = await self._connection.read_head()
-            headers = headers_of(head)
-            response = await self._handle_request(head, headers)
+            headers = head.headers
+            response = await self._handle_request(head)
             if len(response.body) > REPLY_BYTES_ALWAYS:
                 self._reserve_large(TOO_MANY_LARGE_RESPONSES)
         except HttpError as problem:
@@ -121,22 +125,16 @@ class HttpSession:
         finally:
             response.on_end()
 
-    async def _handle_request(self, head: h11.Request, headers: dict[str, str]) -> HttpResponse:
+    async def _handle_request(self, head: RequestHead) -> HttpResponse:
         """Return the response of a request's route. The body is read only after the client is admitted."""
-        api = self._api
+        api, headers = self._api, head.headers
         if api is not None:
             api.runtime.notice_suspend()
-        path, _, query = head.target.decode("ascii").partition("?")
-        route, key = match_route(head.method.decode("ascii"), path)
+        path, _, query = head.target.partition("?")
+        route, key = match_route(head.verb, path)
         login = None if route.is_probe else await self._admit(route, headers)
-        self._hold(
-            min(
-                int(headers.get("content-length", VALUE_BYTES_MAX * ("transfer-encoding" in headers))),
-                HTTP_JSON_BYTES_MAX,
-            )
-        )
+        self._hold(VALUE_BYTES_MAX if head.length is None else min(head.length, HTTP_JSON_BYTES_MAX))
         body = await self._connection.read_body(
-            int(headers.get("content-length", 0)),
             HTTP_JSON_BYTES_MAX if route.body_type == JSON else VALUE_BYTES_MAX,
             lambda: self._reserve_large(TOO_MANY_LARGE_REQUESTS),
         )
@@ -151,7 +149,7 @@ class HttpSession:
             return conditional_response(headers, await route.handler(api, request))
         if not route.path.endswith(KEY) and (failed := failed_precondition(headers, None)) is not None:
             raise precondition_error(failed, hint="only the keys at /v1/kv/ have an ETag")
-        if route.verb == "POST":
+        if route.verb == "POST" or "wait" in request.query:
             if key.removesuffix(b"/") == b"event.request":  # a write, by contrast, needs no client that waits
                 await self._connection.check_still_waiting()
             return await self._run_while_connected(api, route, request)
@@ -232,22 +230,13 @@ def check_needs(api: Api, route: HttpRoute, request: HttpRequest) -> None:
         raise HttpError(refusal)
 
 
-def headers_of(head: h11.Request) -> dict[str, str]:
-    """Return the request headers as a dict, joining repeated headers with commas (RFC 9110, 5.3)."""
-    values_by_name: dict[str, list[str]] = {}
-    for name, value in head.headers:
-        values_by_name.setdefault(name.decode("ascii"), []).append(value.decode("latin-1"))
-    return {name: ", ".join(values) for name, values in values_by_name.items()}
-
-
 def match_route(verb: str, path: str) -> tuple[HttpRoute, bytes]:
     """Return the matching route, and the key in the path if it has one. Raises `HttpError` (404 or 405)."""
     key = b""
     for prefix, template in VARIABLE_PATHS.items():
         if path.startswith(prefix) and path != prefix:
             path, key = template, unquote_to_bytes(path.removeprefix(prefix))
-    routes = {route.verb: route for route in ROUTES if route.path == (path.rstrip("/") or "/")}
-    if not routes:
+    if (routes := ROUTES_BY_PATH.get(path.rstrip("/") or "/")) is None:
         raise HttpError(
             RequestError("not_found", f"unknown path {path[:100]}", "/openapi.json lists the available paths")
         )
@@ -272,6 +261,8 @@ def parse_query(route: HttpRoute, query: str) -> dict[str, bytes]:
 
     Probes and GET routes without parameters ignore unknown ones, because scrapers and probes add their own.
     """
+    if not query:
+        return {}
     pairs = parse_qsl(query, keep_blank_values=True, encoding="latin-1")
     for name, _ in pairs:
         if name not in route.query and not route.is_probe and (route.query or route.verb != "GET"):

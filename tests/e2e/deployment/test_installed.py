@@ -84,7 +84,7 @@ def test_an_installation_works_beside_another_protocol(installed: VirtualEnv) ->
 
     (metadata,) = installed.packages.glob("peernode-*.dist-info/METADATA")
     required = re.findall(r"^Requires-Dist: ([\w-]+)[^;\n]*$", metadata.read_text(), re.MULTILINE)
-    assert {"h11", "prometheus-client"} <= set(required), "--http must work without an extra"
+    assert {"httptools", "prometheus-client"} <= set(required), "--http must work without an extra"
 
     installed("peernode", "cluster", "up", "-n", "3", "--http")
     installed("peernode", "set", "greeting", "hello", "--acks", "2", "--node", "n1")

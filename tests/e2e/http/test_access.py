@@ -214,7 +214,7 @@ def test_http_libraries_are_loaded_only_when_enabled(daemons: Daemons) -> None:
     finally:
         daemons.command("cluster", "down")
     plain = daemons("plain", "other").start(prefix=("env", "PYTHONPROFILEIMPORTTIME=1"))
-    assert [it in plain.log.read_text() for it in (" trio", " h11", " prometheus_client")] == [
+    assert [it in plain.log.read_text() for it in (" trio", " httptools", " prometheus_client")] == [
         True,
         False,
         False,
