@@ -1,7 +1,8 @@
 """Runs Debian 12's Python 3.11 for ARM under qemu's emulation of a single process, without a binfmt handler.
 
-Its 32-bit build also has a `time_t` of 32 bits. PyPI lacks four wheels for it. msgpack and msgspec are compiled with
-an unpacked cross compiler. PyNaCl and cffi come from Debian, and are older than the versions that peernode declares.
+Its 32-bit build also has a `time_t` of 32 bits. PyPI lacks five wheels for it. httptools, msgpack and msgspec are
+compiled with an unpacked cross compiler. PyNaCl and cffi come from Debian, and are older than the versions that
+peernode declares.
 """
 
 import os
@@ -29,7 +30,15 @@ PACKAGES = {
     "armhf": ("python3", "libstdc++6", "libpython3-dev", "libc6-dev", "python3-nacl", "python3-cffi-backend"),
 }
 FROM_DEBIAN = ("cffi", "pynacl")
-COMPILED = {"msgpack": "msgpack/_cmsgpack.c", "msgspec": "src/msgspec/_core.c"}
+COMPILED = {
+    "httptools": {
+        "httptools/parser/parser.c": "vendor/llhttp/src/*.c",
+        "httptools/parser/url_parser.c": "vendor/http-parser/http_parser.c",
+    },
+    "msgpack": {"msgpack/_cmsgpack.c": None},
+    "msgspec": {"src/msgspec/_core.c": None},
+}
+"""For each package, the source of each extension module, and a pattern for the vendored sources that it links."""
 TARGET = "arm-linux-gnueabihf"
 
 
@@ -69,21 +78,37 @@ def install(downloads, architecture, root, prefix):
 
 
 def cross_compile(downloads, root, name, packages):
-    """Build a package that has one extension module from its source distribution."""
+    """Build a package with extension modules from its source distribution."""
     sources = packages.parent / "sources"
     pip("download", "--no-deps", f"--no-binary={name}", "--dest", sources, f"{name}=={PINS[name]}")
     with tarfile.open(sources / f"{name}-{PINS[name]}.tar.gz") as archive:
         archive.extraction_filter = getattr(tarfile, "data_filter", None)  # Python 3.12 warns without one
         archive.extractall(sources)
     project, tools = sources / f"{name}-{PINS[name]}", cross_compiler(downloads)
-    source = project / COMPILED[name]
-    run(
-        *(tools / f"usr/bin/{TARGET}-gcc", f"--sysroot={root}", "-shared", "-fPIC", "-nostdlib", "-DNDEBUG"),
-        *(f"-I{root}/usr/include/{it}" for it in (f"python{PYTHON}", TARGET, "")),
-        *(f"-I{project}", source, "-lgcc", "-o", source.with_suffix(".so")),
-        env=os.environ | {"LD_LIBRARY_PATH": f"{tools}/usr/lib/x86_64-linux-gnu"},
-    )
-    shutil.copytree(source.parent, packages / name)
+    includes = (project, project / "vendor/llhttp/include", project / "vendor/http-parser")
+    for module, vendored in COMPILED[name].items():
+        source = project / module
+        run(
+            *(
+                tools / f"usr/bin/{TARGET}-gcc",
+                f"--sysroot={root}",
+                "-shared",
+                "-fPIC",
+                "-nostdlib",
+                "-DNDEBUG",
+            ),
+            *(f"-I{root}/usr/include/{it}" for it in (f"python{PYTHON}", TARGET, "")),
+            *(f"-I{it}" for it in includes),
+            *(
+                source,
+                *(project.glob(vendored) if vendored else ()),
+                "-lgcc",
+                "-o",
+                source.with_suffix(".so"),
+            ),
+            env=os.environ | {"LD_LIBRARY_PATH": f"{tools}/usr/lib/x86_64-linux-gnu"},
+        )
+    shutil.copytree(next(it for it in source.parents if it.name == name), packages / name)
     shutil.rmtree(sources)
 
 

@@ -2,13 +2,21 @@
 
 from __future__ import annotations
 
-from contextlib import suppress
+import socket
+from contextlib import closing, suppress
+from math import inf
 
 import pytest
+import trio
+from trio.testing import MockClock
 
+from peernode.frontends.http.client_stream import ClientStream
+from peernode.frontends.http.config import HttpConfig
 from peernode.frontends.http.connection import HttpConnection, HttpDisconnected
 from peernode.frontends.http.messages import HttpError, HttpResponse
-from peernode.limits import HTTP_HEAD_BYTES_MAX
+from peernode.frontends.http.session import HttpSession
+from peernode.limits import HTTP_HEAD_BYTES_MAX, HTTP_WAIT_S
+from peernode.runtime.connection_limit import Permits, Slot
 
 BODY_BYTES_MAX = 100
 GET = b"GET /a HTTP/1.1\r\nHost: h\r\n"
@@ -137,12 +145,12 @@ class ScriptedStream:
         self._data, self._read_bytes = bytearray(data), read_bytes
         self.sent: list[bytes] = []
 
-    async def receive_some(self, max_bytes: int, deadline_s: float) -> bytes:
+    async def receive_some(self, max_bytes: int) -> bytes:
         part = self._data[: min(max_bytes, self._read_bytes)]
         del self._data[: len(part)]
         return bytes(part)
 
-    async def send_all(self, data: bytes, deadline_s: float) -> None:
+    async def send_all(self, data: bytes) -> None:
         self.sent.append(data)
 
     async def send_eof(self) -> None:
@@ -211,3 +219,49 @@ async def test_response_header_must_be_printable_ascii(text: str) -> None:
     for headers in ({"etag": text}, {text: "a"}):
         with pytest.raises(ValueError, match=r"control character|ascii"):
             await sent_for(GET + b"\r\n", HttpResponse(headers=headers))
+
+
+class SlowStream(ScriptedStream):
+    """A client that sends one of `parts` every 50 seconds, and then nothing."""
+
+    def __init__(self, parts: list[bytes], unconnected: socket.socket) -> None:
+        super().__init__(b"", 0)
+        self._parts, self.socket = list(parts), unconnected
+
+    async def receive_some(self, max_bytes: int) -> bytes:
+        await trio.sleep(50 if self._parts else inf)
+        return self._parts.pop(0)
+
+
+PROBE = b"GET /livez HTTP/1.1\r\nHost: h\r\n"
+
+
+@pytest.mark.trio
+@pytest.mark.parametrize(
+    ("parts", "last_start_s"),
+    [
+        ([], 0),
+        ([PROBE, b"A: b\r\n", b"\r\n"], 0),
+        ([PROBE + LENGTH + b"\r\n", b"h", b"e", b"llo"], 50),
+        ([PROBE + b"\r\n"] * 3, 150),
+        ([PROBE + LENGTH + b"\r\n", b"hello"], 100),
+    ],
+    ids=["silent", "slow head", "slow body", "idle after requests", "idle after a body"],
+)
+async def test_each_head_and_body_has_its_own_deadline(
+    parts: list[bytes], last_start_s: int, autojump_clock: MockClock
+) -> None:
+    """A session ends when it has waited `HTTP_WAIT_S` of virtual time for one head or body, even if bytes arrive."""
+    with socket.socket() as unconnected:
+        connection, slot = HttpConnection(SlowStream(parts, unconnected)), Slot("client", (), lambda: None)
+        await HttpSession(HttpConfig(None, None, frozenset()), None, connection, slot, Permits(1)).serve()
+    assert trio.current_time() == last_start_s + HTTP_WAIT_S
+
+
+@pytest.mark.trio
+async def test_client_that_does_not_read_is_given_up(autojump_clock: MockClock) -> None:
+    """Sending fails if the socket stays full."""
+    ours, theirs = socket.socketpair()
+    ours.setblocking(False)
+    with theirs, closing(ClientStream(ours)) as stream, pytest.raises(TimeoutError):
+        await stream.send_all(bytes(1 << 22))

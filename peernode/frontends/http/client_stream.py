@@ -7,17 +7,17 @@ trio's streams return to the scheduler in every call, which costs as much as ser
 from __future__ import annotations
 
 import socket
-from collections.abc import Awaitable, Callable
 from contextlib import suppress
 
 import trio
 from trio.lowlevel import checkpoint_if_cancelled, notify_closing, wait_readable, wait_writable
 
+from ...limits import HTTP_WAIT_S
 from ..tls_socket import TlsSocket
 
 
 class ClientStream:
-    """Wraps a non-blocking socket. All methods raise `OSError`, which is a `TimeoutError` after the deadline.
+    """Wraps a non-blocking socket. All methods raise `OSError`.
 
     A cancelled `receive_some` loses no data. After a cancelled `send_all`, the stream can only be closed.
     """
@@ -28,28 +28,27 @@ class ClientStream:
         self._must_wait = False
         """False until the first read, because a TLS handshake may have taken the first request from the socket."""
 
-    async def receive_some(self, max_bytes: int, deadline_s: float) -> bytes:
+    async def receive_some(self, max_bytes: int) -> bytes:
         """Return the next bytes, or b"" at the end of input. Other tasks run between any two reads."""
         while True:
             if self._must_wait:
-                await self._wait(wait_readable, deadline_s)
+                await wait_readable(self.socket.fileno())
             self._must_wait = True
             try:
                 return self._wire.recv(max_bytes)
             except BlockingIOError:
                 pass
 
-    async def send_all(self, data: bytes, deadline_s: float) -> None:
-        """Send `data`. Other tasks run only if the socket is full."""
+    async def send_all(self, data: bytes) -> None:
+        """Send `data` within `HTTP_WAIT_S`. Other tasks run only if the socket is full."""
         await checkpoint_if_cancelled()
-        remaining = memoryview(data)
-        while True:
-            try:
-                if not (remaining := remaining[self._wire.send(remaining) :]):
-                    return
-            except BlockingIOError:
-                pass
-            await self._wait(wait_writable, deadline_s)
+        if remaining := self._send_some(memoryview(data)):
+            with trio.move_on_after(HTTP_WAIT_S):
+                while remaining:
+                    await wait_writable(self.socket)
+                    remaining = self._send_some(remaining)
+                return
+            raise TimeoutError
 
     async def send_eof(self) -> None:
         if isinstance(self._wire, TlsSocket):
@@ -65,7 +64,8 @@ class ClientStream:
         notify_closing(self.socket)
         self._wire.close()
 
-    async def _wait(self, wait: Callable[[int], Awaitable[None]], deadline_s: float) -> None:
-        with trio.CancelScope(deadline=deadline_s):
-            return await wait(self.socket.fileno())
-        raise TimeoutError
+    def _send_some(self, data: memoryview) -> memoryview:
+        try:
+            return data[self._wire.send(data) :]
+        except BlockingIOError:
+            return data

@@ -71,12 +71,14 @@ class HttpConnection:
     """Reads requests and writes responses on one HTTP connection.
 
     All methods may raise `HttpDisconnected`. Those that read also raise `HttpError` for an invalid request.
+    Reads have no timeout of their own: the caller must cancel them when `wait_for_timeout` returns.
     """
 
     def __init__(self, stream: ClientStream) -> None:
         self._stream = stream
         self._parser = RequestParser()
         self._head, self._has_read_body = NO_HEAD, False
+        self._read_deadline_s = inf
         self._sent_ahead = b""
 
     @property
@@ -92,13 +94,20 @@ class HttpConnection:
         sock = self._stream.socket
         return loopback_peer_uid(sock.family, sock.getsockname()[:2], sock.getpeername()[:2])
 
+    async def wait_for_timeout(self) -> None:
+        """Return once a head or a body has taken `HTTP_WAIT_S`. This is cheaper than a cancel scope for each read."""
+        while (now_s := trio.current_time()) < self._read_deadline_s:  # noqa: ASYNC110 - it does not poll
+            await trio.sleep_until(min(self._read_deadline_s, now_s + HTTP_WAIT_S))
+
     async def read_head(self) -> RequestHead:
         """Read the request line and headers of the next request."""
         self._head, self._has_read_body = NO_HEAD, False
-        deadline_s = trio.current_time() + HTTP_WAIT_S
+        if self._parser.buffer:  # a pipelined request
+            await wait_for_slice()
+        self._read_deadline_s = trio.current_time() + HTTP_WAIT_S
         while (head := self._parser.take_head()) is None:
-            await self._receive_more(deadline_s)
-        self._head = head
+            await self._receive_more()
+        self._head, self._read_deadline_s = head, inf
         return head
 
     async def read_body(self, bytes_max: int, on_large: Callable[[], None]) -> bytes:
@@ -114,7 +123,7 @@ class HttpConnection:
             raise too_large(bytes_max)
         if "100-continue" in head.headers.get("expect", "").lower() and not head.is_http_1_0:
             await self._send(b"HTTP/1.1 100 Continue\r\n\r\n")
-        body, deadline_s = bytearray(), trio.current_time() + HTTP_WAIT_S
+        body, self._read_deadline_s = bytearray(), trio.current_time() + HTTP_WAIT_S
         while True:
             is_complete = self._parser.take_body(body)
             if len(body) > bytes_max:
@@ -122,14 +131,14 @@ class HttpConnection:
             if len(body) > VALUE_BYTES_MAX:
                 on_large()
             if is_complete:
-                self._has_read_body = True
+                self._has_read_body, self._read_deadline_s = True, inf
                 return bytes(body)
-            await self._receive_more(deadline_s)
+            await self._receive_more()
 
     async def wait_closed(self) -> None:
         """Return when the client stops sending, or has sent too much ahead of a response that is pending."""
         with suppress(HttpDisconnected):
-            while len(self._parser.buffer) <= HTTP_HEAD_BYTES_MAX and (data := await self._receive(inf)):
+            while len(self._parser.buffer) <= HTTP_HEAD_BYTES_MAX and (data := await self._receive()):
                 self._parser.buffer += data
 
     async def check_still_waiting(self) -> None:
@@ -208,11 +217,11 @@ class HttpConnection:
 
     async def _drop_input(self) -> None:
         with suppress(HttpDisconnected):
-            while await self._receive(inf):
+            while await self._receive():
                 pass
 
-    async def _receive_more(self, deadline_s: float) -> None:
-        if data := await self._receive(deadline_s):
+    async def _receive_more(self) -> None:
+        if data := await self._receive():
             self._parser.buffer += data
             await wait_for_slice()
         elif self._parser.buffer or self._head is not NO_HEAD:
@@ -220,9 +229,9 @@ class HttpConnection:
         else:
             raise HttpDisconnected
 
-    async def _receive(self, deadline_s: float) -> bytes:
+    async def _receive(self) -> bytes:
         try:
-            return await self._stream.receive_some(min(RECEIVE_BYTES_MAX, HTTP_HEAD_BYTES_MAX), deadline_s)
+            return await self._stream.receive_some(min(RECEIVE_BYTES_MAX, HTTP_HEAD_BYTES_MAX))
         except OSError:
             raise HttpDisconnected from None
 
@@ -232,6 +241,6 @@ class HttpConnection:
 
     async def _write(self, data: bytes) -> None:
         try:
-            await self._stream.send_all(data, trio.current_time() + HTTP_WAIT_S)
+            await self._stream.send_all(data)
         except OSError:
             raise HttpDisconnected from None

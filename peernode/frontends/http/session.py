@@ -32,7 +32,6 @@ from .cross_origin import CROSS_ORIGIN, is_cross_origin
 from .local_users import check_local_user
 from .messages import JSON, HttpError, HttpRequest, HttpResponse, invalid
 from .node_status import response_without_node
-from .pacer import wait_for_slice
 from .parser import RequestHead
 from .routes import KEY, ROUTES, HttpRoute
 from .streams import empty_stream, is_event_source
@@ -92,17 +91,24 @@ class HttpSession:
     async def serve(self) -> None:
         """Serve requests until the connection closes or its login ends, which also abandons the current request."""
         try:
-            with self._scope, suppress(HttpDisconnected):
-                while await self._serve_request():
-                    self._large.release(self._connection)
-                    self._hold(0)
-                    await wait_for_slice()  # the next request may have been received already
+            with self._scope:
+                async with trio.open_nursery() as nursery:
+                    nursery.start_soon(self._close_on_timeout)
+                    with suppress(HttpDisconnected):
+                        while await self._serve_request():
+                            self._large.release(self._connection)
+                            self._hold(0)
+                    nursery.cancel_scope.cancel()
         finally:
             if self._account is not None:
                 self._account.close()
             self._large.release(self._connection)
             if self._authenticator is not None:
                 self._authenticator.log_out()
+
+    async def _close_on_timeout(self) -> None:
+        await self._connection.wait_for_timeout()
+        self._scope.cancel()
 
     async def _serve_request(self) -> bool:
         headers: dict[str, str] = {}
@@ -209,8 +215,8 @@ class HttpSession:
 
     def _hold(self, size: int) -> None:
         """Set the size of the request or response that is in progress."""
-        self._held_bytes = size
-        if self._account is not None:
+        before, self._held_bytes = self._held_bytes, size
+        if self._account is not None and size != before:
             self._account.update()
 
     def _reserve_large(self, refusal: RequestError) -> None:

@@ -98,6 +98,12 @@ def test_server_responds_without_waiting_for_more_input(web: HttpClient, sent: b
         assert sock.recv(12) == b"HTTP/1.1 %d" % status
 
 
+def test_body_of_an_upgrade_request_is_stored(web: HttpClient) -> None:
+    """Java's client asks for HTTP/2 by default. The daemon ignores that, but not the body."""
+    assert web.ask("PUT", "/v1/kv/java", "hello", connection="Upgrade", upgrade="h2c").status == 200
+    assert web.get("/v1/kv/java").body == b"hello"
+
+
 def test_idle_connections_do_not_block_new_clients(web: HttpClient) -> None:
     """At the connection limit, the oldest idle connection is closed to admit a new client."""
     with ExitStack() as socks:
