@@ -11,7 +11,7 @@ still respond in time.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Mapping
-from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
+from contextlib import AbstractContextManager, contextmanager, nullcontext
 from itertools import filterfalse
 from typing import Any, Generic, Literal, NamedTuple, TypeVar
 
@@ -22,7 +22,7 @@ from ..client.transport.fork_safety import PerProcess
 from ..client.transport.reconnect import is_unsynced_error
 from ..method_table import METHOD_TABLE, MethodSpec
 from ..resilience.balance import Balancer, LeastInFlight, NoNode, RoundRobin, Weighted
-from ..resilience.circuit import CircuitBreaker, CircuitOpen
+from ..resilience.circuit import CircuitStateMachine
 from ..resilience.health_probes import Health
 from ..system.boot_clock import monotonic_s
 from ..system.signal_safe_lock import SignalSafeLock
@@ -36,6 +36,7 @@ BALANCERS: dict[str, type[Balancer[str]]] = {
 }
 
 ATTEMPTS_MAX = 2
+UNKNOWN_METHOD = MethodSpec()
 
 
 class NodeState(NamedTuple):
@@ -66,14 +67,17 @@ class NodeRouter:
         self._health = health
         self._is_behind = is_behind
         self._is_unreachable = is_unreachable
-        self._breakers: dict[str, CircuitBreaker] = {}
+        self._breakers: dict[str, CircuitStateMachine] = {}
+        """They need no lock: a race between threads can only miscount a failure or admit a second trial."""
         self._lock, self._sticky_node = PerProcess(SignalSafeLock), ""
+        self._were_all_well = False
+        """Whether the last ranking found no node to avoid. The balancer's choice then needs only to be confirmed."""
         self.session = CausalSession()
         self.session.on_timeout = self._give_up_lost_writes
 
-    def breaker(self, node: str) -> CircuitBreaker:
+    def breaker(self, node: str) -> CircuitStateMachine:
         return self._breakers.get(node) or self._breakers.setdefault(
-            node, CircuitBreaker(failures=5, timeout_s=5, counts=PeernodeError, clock=monotonic_s)
+            node, CircuitStateMachine(failures=5, timeout_s=5)
         )
 
     def on_interrupted(self, node: str) -> None:
@@ -81,7 +85,7 @@ class NodeRouter:
 
         The call may have been the breaker's trial call, whose outcome would then never be recorded.
         """
-        if self.breaker(node).state == "half_open":
+        if self.breaker(node).state(monotonic_s()) == "half_open":
             self.reset_breaker(node)
 
     def reset_breaker(self, node: str) -> None:
@@ -90,13 +94,21 @@ class NodeRouter:
 
     def states(self) -> list[NodeState]:
         return [
-            NodeState(node, self._health(node), self.breaker(node).state, self.balancer.in_flight(node))
+            NodeState(
+                node,
+                self._health(node),
+                self.breaker(node).state(monotonic_s()),
+                self.balancer.in_flight(node),
+            )
             for node in self.balancer.nodes
         ]
 
     def available_nodes(self) -> set[str]:
         """Return the nodes that are not down and whose circuit breaker is not open."""
-        return {state.node for state in self.states() if state.health != "down" and state.circuit != "open"}
+        return {*filter(self._is_available, self.balancer.nodes)}
+
+    def _is_available(self, node: str) -> bool:
+        return self._health(node) != "down" and self.breaker(node).state(monotonic_s()) != "open"
 
     def _give_up_lost_writes(self, error: TimedOut) -> None:
         """Reset the session, and note that in `error`, if each available node lacks writes that the client has seen.
@@ -134,6 +146,11 @@ class NodeRouter:
 
         Methods that use node-local state stick to one node while it remains among the healthiest.
         """
+        is_node_local = METHOD_TABLE.get(method, UNKNOWN_METHOD).is_node_local
+        if self._were_all_well and not (tried or is_node_local):
+            node = self.balancer.next()
+            if self._is_available(node) and not self._is_behind(node):
+                return node
         available, nodes = self.available_nodes(), self.balancer.nodes
         ranks = {
             node: (False, self._is_behind(node)) if node in available else (True, self._is_unreachable(node))
@@ -142,7 +159,8 @@ class NodeRouter:
         }
         best = min(ranks.values(), default=None)
         skip = {node for node in nodes if node not in ranks or ranks[node] != best}
-        if not METHOD_TABLE.get(method, MethodSpec()).is_node_local:
+        self._were_all_well = not tried and not any(map(any, ranks.values()))
+        if not is_node_local:
             return self.balancer.next(skip)
         with self._lock():
             if self._sticky_node not in self.balancer.nodes or self._sticky_node in skip:
@@ -180,16 +198,17 @@ class RoutedCall(Generic[T]):
         node = self._route.choose(self._request.method, self._tried)
         self._tried, self._is_sent = (*self._tried, node), False
         breaker, in_flight = self._route.breaker(node), self._route.balancer.under_way
+        generation = breaker.admit(monotonic_s())
         try:
             in_flight[self] = node
-            is_admitted = False
-            with suppress(CircuitOpen), breaker:
-                is_admitted = True
-                yield node
-            if not is_admitted:  # No better node is left, or another call is the breaker's trial.
-                yield node
+            yield node
+            if generation is None:  # No better node was left, or another call was the breaker's trial.
                 self._route.reset_breaker(node)
+            else:
+                breaker.record_success(generation)
         except PeernodeError as failure:
+            if generation is not None:
+                breaker.record_failure(generation, monotonic_s())
             self._is_sent &= UNSENT not in failure.details
             if SESSION_RESET in failure.details:
                 raise
@@ -224,7 +243,7 @@ class RoutedCall(Generic[T]):
 
     @property
     def _can_retry(self) -> bool:
-        is_read = METHOD_TABLE.get(self._request.method, MethodSpec()).is_read_only
+        is_read = METHOD_TABLE.get(self._request.method, UNKNOWN_METHOD).is_read_only
         untried = [node for node in self._route.balancer.nodes if node not in self._tried]
         has_candidate = len(self._tried) < ATTEMPTS_MAX and any(map(self._route.balancer.weight, untried))
         return (is_read or not self._is_sent) and has_candidate

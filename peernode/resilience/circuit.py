@@ -59,14 +59,14 @@ class CircuitStateMachine:
         """The time at which the current trial call is abandoned, or None if there is no trial."""
 
     def state(self, now_s: float) -> CircuitState:
-        if self._open_until_s is None:
+        if (until_s := self._open_until_s) is None:
             return "closed"
-        return "open" if now_s < self._open_until_s else "half_open"
+        return "open" if now_s < until_s else "half_open"
 
     def admit(self, now_s: float) -> int | None:
         """Admit a call and return the current generation, or return None if the call must be rejected."""
-        state = self.state(now_s)
-        if state == "open" or (self._trial_until_s is not None and now_s < self._trial_until_s):
+        state, trial_until_s = self.state(now_s), self._trial_until_s
+        if state == "open" or (trial_until_s is not None and now_s < trial_until_s):
             return None
         if state == "half_open":
             self._trial_until_s = now_s + max(self._timeout_s, TRIAL_S_MIN)

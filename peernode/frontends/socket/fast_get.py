@@ -1,11 +1,12 @@
-"""The fast path for the most common request: `kv.get` with only a key and optionally a keyspace.
+"""The fast path for the most common request: `kv.get` with only a key, and optionally a keyspace and a session token.
 
-Such a request needs neither parameter validation nor session handling. Its response is usually cached already, in
-encoded form (see `frontends/response_cache.py`).
+Such a request needs no parameter validation, and rarely has to wait for its token. Its response is usually cached
+already, in encoded form (see `frontends/response_cache.py`).
 """
 
 from __future__ import annotations
 
+from functools import lru_cache
 from typing import Any, cast
 
 import msgspec
@@ -22,11 +23,14 @@ from ...api.data.kv import read_local
 from ...api.data.put_buffer import PutBuffer
 from ...api.metrics import OK
 from ...api.rpc_types import GetResponse
-from ...api.session_tokens import with_token
+from ...api.session_tokens import SessionHeads, decode_session_token, with_token
 from ...api.staleness import unmeasured_keyspace
 from ..request_guard import REQUEST_GUARD
 from ..response_cache import ResponseCache
 from .rpc import RESPONSE, Message, encode, response
+
+DECODED_TOKENS_MAX, DECODED_TOKEN_CHARS_MAX = 16, 4096
+"""The number and the length of the tokens that are kept decoded. A longer token takes the regular path."""
 
 
 class FastGetHandler:
@@ -41,6 +45,7 @@ class FastGetHandler:
         self._shared = api.shared
         self._is_staged = api.store.queries.is_staged
         api.shared.on_read = self._cache_response
+        self._decode_token = lru_cache(DECODED_TOKENS_MAX)(decode_session_token)
         self.misses = 0
         """The number of requests that missed the response cache and needed a slower read from the store."""
 
@@ -52,9 +57,17 @@ class FastGetHandler:
         """
         try:
             kind, request_id, method, (params,) = message
-            if method != "kv.get" or kind != 0 or len(params) > 2:
+            if method != "kv.get" or kind != 0:
                 return None
-            keyspace, key = DEFAULT_KEYSPACE if len(params) == 1 else params["keyspace"], params["key"]
+            count, token = len(params), params.get("after")
+            if token is not None:
+                # A pending write may still be waiting for its own token, and must not be overtaken.
+                if has_pending or not self._has_reached(token):
+                    return None
+                count -= 1
+            if count > 2:
+                return None
+            keyspace, key = DEFAULT_KEYSPACE if count == 1 else params["keyspace"], params["key"]
             if type(key) is str:
                 key = key.encode()
         except (TypeError, ValueError, KeyError, AttributeError):
@@ -67,15 +80,29 @@ class FastGetHandler:
                 return None
         if has_pending:
             self._puts.submit()
-        cached = self._cache.get(keyspace, key)
-        if cached is None:
-            return self._read(request_id, keyspace, key) if type(request_id) is int else None
-        self._shared.requests += 1
-        if self._shared.metrics is not None:
+        result: object = self._cache.get(keyspace, key)
+        if result is None:
+            if type(request_id) is not int or (result := self._read(keyspace, key)) is None:
+                return None
+        elif self._shared.metrics is not None:
             self._shared.metrics.cached_calls[method] += 1
-        return RESPONSE, request_id, None, cached
+        self._shared.requests += 1
+        if isinstance(result, msgspec.Raw):
+            if token is None:
+                return RESPONSE, request_id, None, result
+            result = msgspec.msgpack.decode(result)
+        return response(request_id, with_token(self._api, result, token is not None))
 
-    def _read(self, request_id: int, keyspace: str, key: bytes) -> Message | None:
+    def _has_reached(self, token: object) -> bool:
+        """Return whether this node has all writes of a token. Only the shards' replicas can tell that for shards."""
+        if type(token) is not str or len(token) > DECODED_TOKEN_CHARS_MAX:
+            return False
+        session = self._decode_token(token) if token else SessionHeads((), [])
+        if isinstance(session, RequestError) or session.shards:
+            return False
+        return self._api.store.queries.has_reached(session.root)
+
+    def _read(self, keyspace: str, key: bytes) -> GetResponse | RequestError | None:
         api = self._api
         if self._is_staged(keyspace, key) or api.node.config.is_witness:
             return None
@@ -89,14 +116,11 @@ class FastGetHandler:
         ):
             return None  # the root store rejects the name, and regular dispatch finds the shard
         self.misses += 1
-        self._shared.requests += 1
         if self._shared.metrics is not None:
             self._shared.metrics.record_immediate(
                 "kv.get", result.code if isinstance(result, RequestError) else OK
             )
-        return response(
-            request_id, with_token(api, result, False) if isinstance(result, RequestError) else result
-        )
+        return result
 
     def _cache_response(self, keyspace: str, entry: Entry, view: GetResponse) -> GetResponse:
         packed = encode(view)

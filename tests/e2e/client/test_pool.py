@@ -247,6 +247,34 @@ def test_error_response_does_not_open_the_circuit(balance: Balance) -> None:
     assert route.states()[0].circuit == "closed"
 
 
+@pytest.mark.fast
+@pytest.mark.parametrize("trouble", ["down", "behind", "open"])
+def test_node_is_avoided_from_the_next_call_on(trouble: str) -> None:
+    """A node gets no call once it is down, behind or failing. The others share evenly, until it has recovered."""
+    troubled: set[str] = set()
+    route = NodeRouter(
+        dict.fromkeys("abc", 1),
+        "round_robin",
+        lambda node: "down" if trouble == "down" and node in troubled else "healthy",
+        lambda node: trouble == "behind" and node in troubled,
+    )
+
+    def choices() -> str:
+        return "".join(sorted(route.choose() for _ in range(6)))
+
+    assert choices() == "aabbcc"
+    troubled.add("a")
+    while trouble == "open" and "a" in route.available_nodes():
+        call = RoutedCall(route, READ)
+        with call.attempt() as node:
+            if node == "a":
+                raise NoDaemon("it hung up")
+    assert choices() == "bbbccc"
+    troubled.clear()
+    route.reset_breaker("a")
+    assert choices() == "aabbcc"
+
+
 def test_watch_fails_over_to_another_node(trio_of_daemons: list[Daemon]) -> None:
     """Blocking and async watches fail over when their node dies, without missing a change."""
     paths = dict(zip(sockets(trio_of_daemons), trio_of_daemons, strict=True))
