@@ -11,7 +11,7 @@ from pathlib import Path
 
 from peernode.system import python_build
 
-from . import coordinated, growth, locks, measurements, near_cache, slow_disks
+from . import coordinated, locks, measurements, slow_disks
 from .measurements import Bench, sync_us
 from .results import median_and_range
 from .servers import Redis, kinds
@@ -25,8 +25,6 @@ MEASURES = {
     "coordinated": coordinated.coordinated,
     "locks": locks.locks,
     "slow": slow_disks.slow_disks,
-    "near": near_cache.near,
-    "growth": growth.growth,
 }
 
 

@@ -164,7 +164,7 @@ def voters(home: Path, kind: Peernode | None = None, *, has_faults: bool = False
 
 @dataclass
 class Etcd:
-    """Three members of etcd. `port` is the leader's, and `ports` are the client ports of all."""
+    """The members of etcd. `port` is the leader's, and `ports` are the client ports of all."""
 
     name: str
     port: int
@@ -186,13 +186,13 @@ class Etcd:
 
 @contextmanager
 def etcd(
-    home: Path, wrapper: Sequence[str] = (), peer_ports: Sequence[tuple[int, int]] = ()
+    home: Path, wrapper: Sequence[str] = (), peer_ports: Sequence[tuple[int, int]] = (), size: int = 3
 ) -> Iterator[Etcd]:
-    """Run three members under the command `wrapper`. `peer_ports` are those that each listens on and advertises."""
+    """Run `size` members under the command `wrapper`. `peer_ports` are those that each listens on and advertises."""
     home.mkdir()
-    ports = free_ports(6)
-    peer_ports = peer_ports or [(port, port) for port in ports[3:]]
-    clients = [f"http://127.0.0.1:{port}" for port in ports[:3]]
+    ports = free_ports(2 * size)
+    peer_ports = peer_ports or [(port, port) for port in ports[size:]]
+    clients = [f"http://127.0.0.1:{port}" for port in ports[:size]]
     peers = [f"http://127.0.0.1:{advertised}" for _, advertised in peer_ports]
     members = ",".join(f"m{number}={url}" for number, url in enumerate(peers))
     processes = []
@@ -215,7 +215,7 @@ def etcd(
         yield Etcd(
             f"etcd {etcd_version()}",
             int(leader.rsplit(":", 1)[1]),
-            ports[:3],
+            ports[:size],
             [process.pid for process in processes],
         )
     finally:

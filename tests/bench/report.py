@@ -31,9 +31,10 @@ PROGRAMS = (
 )
 PACKAGES = ("pytest", "redis")
 """Packages that the benchmarks import. pytest stands for all the test dependencies."""
-REQUESTS = "tests.bench --only rates replication bulk commands coordinated locks slow near --rounds 9"
+REQUESTS = "tests.bench --only rates replication bulk commands coordinated locks slow --rounds 9"
 CRASHES = "tests.bench.detection --only kill --nodes 5 --rounds 15"
 BENCHMARKS = (
+    "tests.bench.interfaces",
     "tests.bench.redis_benchmark --rounds 5",
     "tests.bench.application_mix --nodes 1 --rounds 3 --commands 8000 --only hset zadd mix",
     "tests.bench.detection --only serf --rounds 12 --idle 60",

@@ -131,7 +131,12 @@ class RedisProcess:
     """A Redis server process. With `port` 0 it has only a Unix socket, and no replication."""
 
     def __init__(
-        self, directory: Path, port: int, primary_port: int | None, wrapper: Sequence[str] = ()
+        self,
+        directory: Path,
+        port: int,
+        primary_port: int | None,
+        wrapper: Sequence[str] = (),
+        program: str = REDIS,
     ) -> None:
         directory.mkdir(parents=True)
         self.path = directory / "sock"
@@ -140,7 +145,7 @@ class RedisProcess:
         if primary_port is not None:
             options += ["--replicaof", "127.0.0.1", str(primary_port)]
         with (directory / "log").open("w") as log:
-            self._process = subprocess.Popen([*wrapper, REDIS, *options], stdout=log, stderr=log)
+            self._process = subprocess.Popen([*wrapper, program, *options], stdout=log, stderr=log)
 
     @property
     def pid(self) -> int:
@@ -214,8 +219,8 @@ def kinds(other_tree: Path | None, *, with_http: bool = False) -> list[ServerKin
     return available
 
 
-def redis_version() -> str:
-    output = subprocess.run([REDIS, "--version"], capture_output=True, text=True, check=True).stdout
+def redis_version(program: str = REDIS) -> str:
+    output = subprocess.run([program, "--version"], capture_output=True, text=True, check=True).stdout
     return next(word[2:] for word in output.split() if word.startswith("v="))
 
 

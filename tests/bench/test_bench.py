@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import socket
 from collections.abc import Iterator
+from contextlib import ExitStack
 from itertools import repeat
 from pathlib import Path
 
@@ -12,10 +13,12 @@ import pytest
 from . import application_mix
 from .__main__ import MEASURES
 from .driver import BadResponse, Connection
+from .interfaces.__main__ import CASES, measure
+from .interfaces.lab import Lab
 from .measurements import Bench, interleaved
 from .protocols import MessagePackRpc, Request, RequestEncoder, Resp, key_of, value_of
 from .results import Table, TooManyBrokenRounds
-from .servers import kinds
+from .servers import ROOT, Peernode, kinds
 
 RPC = MessagePackRpc()
 
@@ -44,6 +47,19 @@ def test_application_mix_runs(tmp_path: Path) -> None:
 
     (row,) = table.rows.values()
     assert all(row.values["us", kind.name][0] > 0 for kind in servers)
+
+
+@pytest.fixture(scope="module")
+def lab(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Lab]:
+    with ExitStack() as stack:
+        yield Lab(Peernode("peernode", ROOT), tmp_path_factory.mktemp("lab"), stack, keys=100)
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("name", CASES)
+def test_every_interface_case_runs(name: str, lab: Lab) -> None:
+    """Each case has a figure for every server that it can use here."""
+    assert all(figure >= 0 for (figure,) in measure(lab, CASES[name], rounds=1).values())
 
 
 @pytest.fixture

@@ -1,0 +1,1 @@
+"""Measures what users do through each interface, beside Redis, Valkey and etcd."""
