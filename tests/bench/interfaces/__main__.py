@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import argparse
 import resource
+import signal
 import sys
 import tempfile
 import time
@@ -34,6 +35,7 @@ def main() -> None:
     chosen = [name for name in CASES if any(fnmatch(name, pattern) for pattern in options.cases)]
     if not (chosen := [name for name in chosen if CASES[name].target or not options.targets]):
         parser.error("no case matches")
+    signal.signal(signal.SIGTERM, signal.default_int_handler)  # so that the servers are stopped
     failed = []
     print(TABLE_HEAD, flush=True)
     with tempfile.TemporaryDirectory(prefix="pn-") as home, ExitStack() as stack:
