@@ -97,7 +97,7 @@ def parse_head(head: bytes) -> RequestHead:
     verb, _, rest = head.partition(b" ")
     if UNUSUAL_LINE_END.search(rest):
         rest = LINE_FOLD.sub(b" ", rest.replace(b"\r\n", b"\n")).replace(b"\n", b"\r\n")
-    parser = HttpRequestParser(fields := HeadFields())  # type: ignore[arg-type]  # all callbacks are optional
+    parser = HttpRequestParser(fields := HeadFields())
     parser.set_dangerous_leniencies(lenient_chunked_length=True)
     headers, cause = fields.headers, ""
     try:
@@ -128,7 +128,7 @@ class ChunkedBody:
 
     def __init__(self) -> None:
         self._chunks = ChunkData()
-        self._parser = HttpRequestParser(self._chunks)  # type: ignore[arg-type]
+        self._parser = HttpRequestParser(self._chunks)
         self._parser.set_dangerous_leniencies(lenient_spaces_after_chunk_size=True)
         self._parser.feed_data(CHUNKED_HEAD)
         self._framing_bytes = 0
