@@ -70,7 +70,7 @@ def transfer(lab: Lab) -> Iterator[Side]:
     """A client at each of three sites reads and writes two keys of its own. A figure is the mean of the sites."""
 
     def duration_ms(site: int, work: Increment) -> float:
-        time.sleep(PAUSE_S)
+        Event().wait(PAUSE_S)
         began_s = time.perf_counter()
         work([f"from{site}", f"to{site}"])
         return (time.perf_counter() - began_s) * 1000
@@ -134,12 +134,12 @@ def idle_ms(locks: Sequence[Lock], random: Random) -> float:
         with lock():
             began_s = time.perf_counter()
             is_held.set()
-            time.sleep(hold_s)
+            Event().wait(hold_s)
             return began_s, time.perf_counter()
 
     def queue(lock: Lock, delay_s: float) -> tuple[float, float]:
         assert is_held.wait(60)
-        time.sleep(delay_s)  # so that a client that polls is not in step with the release
+        Event().wait(delay_s)  # so that a client that polls is not in step with the release
         return hold(lock, HOLD_S)
 
     waiters = [partial(queue, lock, random.uniform(0, 0.25)) for lock in locks[1:]]
@@ -150,7 +150,7 @@ def idle_ms(locks: Sequence[Lock], random: Random) -> float:
 
 
 def uncontended_ms(lock: Lock) -> float:
-    time.sleep(HOLD_S)
+    Event().wait(HOLD_S)
     began_s = time.perf_counter()
     with lock():
         pass
@@ -174,7 +174,7 @@ def smallest_share(locks: Sequence[Lock]) -> float:
                 if time.perf_counter() > end_s:
                     return turns
                 turns += 1
-                time.sleep(LOOP_HOLD_S)
+                Event().wait(LOOP_HOLD_S)
 
     turns = in_threads([partial(count_turns, lock) for lock in locks])
     return min(turns) / mean(turns)

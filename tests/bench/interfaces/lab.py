@@ -6,7 +6,6 @@ import json
 import shutil
 import subprocess
 import sys
-import time
 from base64 import b64encode
 from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
@@ -18,6 +17,7 @@ from importlib import import_module
 from importlib.util import find_spec
 from itertools import count, islice
 from pathlib import Path
+from threading import Event
 from typing import Any, NamedTuple
 
 from peernode import Client
@@ -209,7 +209,7 @@ def rest(pids: Sequence[int]) -> None:
 
     def is_at_rest() -> bool:
         before_s = servers_cpu_s(pids)
-        time.sleep(REST_S)
+        Event().wait(REST_S)
         return servers_cpu_s(pids) - before_s < REST_CPU_S * len(pids)
 
     wait_until(is_at_rest, what="the servers to rest")
