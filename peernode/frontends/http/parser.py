@@ -1,7 +1,7 @@
 """Parses the requests of one HTTP/1.1 connection (RFC 9112) with httptools, a binding of the parser of Node.js.
 
-httptools cannot pause, and skips the body of a request with `Upgrade`, which Java's client sends by default. It
-therefore never sees the stream as a whole: each head and each chunked body gets a parser of its own. Pipelined
+httptools cannot pause, and skips the body of a request with an Upgrade header, which Java's client sends by default.
+It therefore never sees the stream as a whole: each head and each chunked body gets a parser of its own. Pipelined
 requests stay in the buffer as bytes until their turn.
 """
 

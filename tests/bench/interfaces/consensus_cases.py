@@ -117,7 +117,7 @@ def etcd_lock(gateway: Gateway, lease: str) -> Iterator[None]:
 
 
 def handover(waiters: int, lab: Lab) -> Iterator[Side]:
-    """How long a lock stands idle between two holders, against acquiring and releasing one that nobody wants."""
+    """How long a lock stands idle between two holders, against acquiring and releasing an uncontended one."""
     (name, ours), *others = contenders(lab, waiters + 1)
     random = Random(1)
     yield Side(name, partial(idle_ms, ours, random))
