@@ -87,7 +87,12 @@ def deletions(lab: Lab) -> Iterator[Side]:
         return to_the_end(name, lab, pids, partial(delete, "del", "--prefix", PREFIX))._replace(prepare=fill)
 
     single = lab.start_single(lab.case)
-    yield side("peernode", [single.node.pid], single.client.put_many, partial(lab.peernode, single.node))
+    yield side(
+        "peernode",
+        [single.node.pid],
+        single.client.put_many,
+        lambda *words: lab.peernode(single.node, *words, "--no-history"),
+    )
     if etcd := lab.single_etcd:
         yield side(etcd.name, etcd.pids, lab.gateway(etcd.port).put_many, partial(etcdctl, etcd))
 
