@@ -31,7 +31,7 @@ from ..kv.history.inputs import (
     Replacement,
     SetRetention,
 )
-from ..kv.history.own_rows import OwnRows
+from ..kv.history.own_rows import NewRecord, OwnRows
 from ..kv.history.records import Record, stem_of
 from ..limits import (
     HISTORY_COMMIT_BYTES_MAX,
@@ -88,9 +88,9 @@ class HistoryKeeper(Component):
                 unread += 1
         self._handlers[type(write)](turn, write)
         replacements = []
-        for old in olds:
-            new = replica.newest((keyspace.id, old.key))
-            if new is not None and new.origin == replica.origin and new.seq >= first_seq:
+        news = replica.newest_many(keyspace.id, [old.key for old in olds])
+        for old, new in zip(olds, news, strict=True):
+            if new is not None and new.seq >= first_seq and new.origin == replica.origin:
                 successor = None if new.value is None else version_text(new)
                 is_unchanged = new.value == old.value
                 replacements.append(
@@ -108,6 +108,7 @@ class HistoryKeeper(Component):
         has_room = not self._root.disk.state.unwritable_reason
         if self._own is None:
             self._own = OwnRows(self._replica, self._root.store)
+        records = []
         for replacement in replacements:
             old = replacement.old
             keep_ms = self.keep_ms(replacement.keyspace, old.key, has_asked=author.has_asked)
@@ -119,9 +120,10 @@ class HistoryKeeper(Component):
             stem = stem_of((old.keyspace, old.key))
             record = self._record_of(replacement, stem, author, time_ms)
             until_ms = min(time_ms + keep_ms, old.expires_ms) if old.has_expiry else time_ms + keep_ms
-            self._own.put(turn, stem, record, until_ms)
+            records.append(NewRecord(stem, record, until_ms))
             if not record.is_unchanged:
                 counts["kept" if record.value is not None else "missed"] += 1
+        self._own.put_many(turn, records)
         return Kept(counts["kept"], counts["missed"], self._own.trim(turn, time_ms))
 
     def _record_of(self, replacement: Replacement, stem: bytes, author: Author, time_ms: int) -> Record:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections import OrderedDict
+from collections.abc import Sequence
 from itertools import chain, count
 from typing import NamedTuple
 
@@ -26,6 +27,14 @@ class RowUse(NamedTuple):
 
     order: int
     size: int
+
+
+class NewRecord(NamedTuple):
+    """A record, the stem of its key, and the time at which it expires."""
+
+    stem: bytes
+    record: Record
+    until_ms: int
 
 
 def charged_bytes(key: bytes, value: bytes | None) -> int:
@@ -52,12 +61,18 @@ class OwnRows:
         for _, row_key, size, is_asked in sorted(found):
             self._add(row_key, size, is_asked=is_asked)
 
-    def put(self, turn: Turn, stem: bytes, record: Record, until_ms: int) -> None:
-        """Stage a record in a free slot of its key, or else in place of the key's oldest record."""
-        row_key = stem + self._node + UNCHANGED_SLOT if record.is_unchanged else self._choose_slot(stem)
-        self._replica.put(turn, (CONFLICT_LOG_KEYSPACE, row_key), msgspec.msgpack.encode(record), until_ms)
-        self.forget(row_key)
-        self._add(row_key, charged_bytes(record.key, record.value), is_asked=record.is_asked)
+    def put_many(self, turn: Turn, records: Sequence[NewRecord]) -> None:
+        """Stage each record in a free slot of its key, or else in place of the key's oldest record."""
+        row_keys = []
+        for stem, record, _ in records:
+            row_key = stem + self._node + UNCHANGED_SLOT if record.is_unchanged else self._choose_slot(stem)
+            self.forget(row_key)
+            self._add(row_key, charged_bytes(record.key, record.value), is_asked=record.is_asked)
+            row_keys.append(row_key)
+        values = [msgspec.msgpack.encode(new.record) for new in records]
+        self._replica.put_many(
+            turn, CONFLICT_LOG_KEYSPACE, row_keys, values, [new.until_ms for new in records]
+        )
 
     def last_unchanged(self, stem: bytes) -> Record | None:
         """Return the record of this node's last write that has not changed a key."""
