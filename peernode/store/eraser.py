@@ -27,7 +27,8 @@ class Eraser:
     """Erases between transactions, on the writing connection."""
 
     def __init__(self, connection: sqlite3.Connection, wal: Wal, unused_space: UnusedSpace) -> None:
-        self._connection, self._wal, self._unused_space = connection, wal, unused_space
+        self._connection, self._wal = connection, wal
+        self._unused_space = unused_space
         stored = connection.execute("SELECT 1 FROM mark WHERE name = ?", (UNERASED_META_KEY,)).fetchall()
         self._is_requested = bool(stored)
         """Whether a sweep must still begin."""
@@ -77,7 +78,8 @@ class Eraser:
                 self._clear(pages)
             return
         if not self._unswept:
-            self._unswept, self._is_requested, self._sweep_s = pages, False, 0.0
+            self._unswept, self._sweep_s = pages, 0.0
+            self._is_requested = False
         self._clear(self._unswept[:ERASE_STEP_PAGES])
         if len(self._unswept) <= ERASE_STEP_PAGES and not self._is_requested:
             self._connection.execute("DELETE FROM mark WHERE name = ?", (UNERASED_META_KEY,))

@@ -25,7 +25,8 @@ class PeerTimes(Component):
     """Updates `ClusterTime.lags`. `is_time_shared` is false on a leaf until its member vouches for the time."""
 
     def __init__(self, time: ClusterTime, cluster: ClusterView, is_time_shared: Callable[[], bool]) -> None:
-        self._time, self._cluster, self._is_time_shared = time, cluster, is_time_shared
+        self._time, self._cluster = time, cluster
+        self._is_time_shared = is_time_shared
         self._lags, self._steps = time.lags, time.steps
         self._shown: dict[NodeId, Frame] = {}
         """The frame of each linked peer's last heartbeat."""

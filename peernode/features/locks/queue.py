@@ -125,7 +125,7 @@ class LockQueues:
 
     def on_announced(self, announced: WaiterAnnounced) -> None:
         name, ticket = announced.waiter.name, announced.waiter.ticket
-        self._last_ticket = max(self._last_ticket, ticket)  # so a slow clock lets nobody jump the queue
+        self._last_ticket = max(self._last_ticket, ticket)  # so a slow clock lets no waiter jump the queue
         waiters = self._announced.pop(name, {})
         waiters.pop(announced.node, None)
         if ticket:

@@ -125,7 +125,7 @@ def lets_new_requests_try(patch):
 
 
 @caught_by(lock_is_released, "Q2")
-def wakes_nobody(patch):
+def wakes_no_waiter(patch):
     """Waiters only poll."""
     patch.setattr(LockQueues, "review", noop)
 
@@ -172,6 +172,8 @@ def test_leases_never_overlap_while_waiters_crash(seed):
                     fence = cluster.fence()
                     await trio.sleep(random.uniform(0, 0.2))
                     await cluster.try_release(host, fence)
+                else:
+                    await trio.sleep(0.05)  # a refusal may take no virtual time
 
     @script
     async def scenario(cluster):
