@@ -157,7 +157,7 @@ class LockQueues:
         if not queue.places or (place := queue.first).time_until_free_s is None:
             return inf
         if (delay_s := self._time_until_first_s(place)) > 0 or (delay_s := place.time_until_free_s()) > 0:
-            return delay_s
+            return max(delay_s, 0.001)  # a shorter delay can vanish when it is added to the time
         place.wakeup.set()
         return inf
 
