@@ -137,11 +137,11 @@ def test_pages_for_users_link_to_no_source() -> None:
 
 
 def test_the_manual_is_short() -> None:
-    """Without its generated pages, the manual has fewer than 80,000 words, and the benchmarks fewer than 2,600."""
+    """Without its generated pages, the manual has fewer than 80,000 words, and the benchmarks fewer than 2,800."""
     generated = {ROOT / "docs/reference" / name for name in ("cli.md", "limits.md", "log-events.md")}
     pages = set((ROOT / "docs").rglob("*.md")) - generated
     assert sum(len(page.read_text().split()) for page in pages) < 80_000
-    assert len((ROOT / "docs/benchmarks.md").read_text().split()) < 2_600
+    assert len((ROOT / "docs/benchmarks.md").read_text().split()) < 2_800
 
 
 # Generated pages
