@@ -5,11 +5,13 @@ numbers, none has seen less than was acknowledged before it began, and no two wr
 """
 
 import json
+import sys
 from concurrent.futures import ThreadPoolExecutor
 from random import Random
 
 import pytest
 
+from peernode.client.limits import VALUE_BYTES_MAX
 from peernode.client.transaction import TransactionBuffer
 
 from ...waiting import DEADLINE_S, wait_until
@@ -102,3 +104,27 @@ def test_commit_without_checks_is_caught(members, monkeypatch, kind):
         monkeypatch.setattr(TransactionBuffer, "params", lambda self: params(self) | {"checks": other})
     with pytest.raises(AssertionError, match=r"^S\d"):
         Storm("one", kind).play(members, [kind])
+
+
+def test_no_failure_stems_from_a_stale_value(members):
+    """Neither an exit of the function nor a refusal of its commit reaches the caller."""
+
+    def exit_if_large(transaction):
+        return transaction.get("log") and sys.exit("stale")
+
+    def append(transaction):
+        transaction.put("log", transaction.get("log") + b"x")
+
+    with members[0].connect() as node, members[2].connect() as late:
+        for work in (exit_if_large, append):
+            node.put("log", bytes(VALUE_BYTES_MAX), keyspace="one")
+            late.token(after=node.token())
+            node.put("log", "", keyspace="one")
+            assert not late.transact("one", work)
+
+
+def test_reads_through_a_member_without_a_vote_release_their_keys(members):
+    """Such a commit stores nothing there, so the next one must not wait for the disk."""
+    with members[1].connect_hurried(5) as node:
+        for _ in range(20):
+            assert node.transact("one", lambda transaction: transaction.get("unwritten"), wait=0) is None
