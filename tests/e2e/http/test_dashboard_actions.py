@@ -244,16 +244,34 @@ def test_a_hidden_tab_catches_up_on_events(browser: Browser, node: Client) -> No
     assert browser.texts("#events code") == ["later", "meanwhile"]
 
 
+@pytest.mark.long
+def test_a_hidden_tab_repeats_no_change_of_a_member(browser: Browser, daemons: Daemons) -> None:
+    """The events of members have no position from which a stream resumes."""
+    web = HttpClient(daemons("a")).start()
+    browser.visit(web.port)
+    browser.wait_for_text("#events", "No events since")
+    daemons("b").start("--seed", web.daemon.address)
+    browser.wait_for_text("#events", "peernode.member.alive")
+    with web.daemon.connect() as client:
+        for topic in ("first", "second", "third"):
+            set_hidden(browser, True)
+            client.publish(topic, "")
+            set_hidden(browser, False)
+            browser.wait_for_text("#events", topic)
+    assert browser.texts("#events code") == ["third", "second", "first", "peernode.member.alive"]
+
+
 def test_history_restores_an_overwritten_and_a_deleted_value(browser: Browser, node: Client) -> None:
-    """Each write of the page is recorded, a restore too, and Undo still works."""
-    node.put("setting", "port 80")
+    """Each write of the page is recorded, a restore too. A value returns with its TTL, and Undo still works."""
+    node.put("setting", "port 80", ttl=3600)
     open_key(browser, "setting")
-    submit(browser, "Saved", value="port 8")
+    submit(browser, "Saved", value="port 8", ttl="2d")
     browser.wait_for_text("#records", "replaced")
     assert (browser.texts("#records pre"), browser.texts("#records mark")) == (["port 80"], ["80"])
     browser("page.press('#records button', 'Enter')")
     browser.wait_for_text("#outcome", "Restored")
     assert node.get("setting").value == b"port 80"
+    assert 0 < node.get("setting").expires_in_ms <= 3_600_000
     delete(browser, "stays in the history")
     open_key(browser, "setting")
     wait_until(lambda: browser.texts("#records pre") == ["port 80", "port 8", "port 80"])

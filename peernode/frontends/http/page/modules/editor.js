@@ -285,8 +285,9 @@ function restoreUnlessEdited(edited, record) {
 
 async function restore(edited, record) {
   const { keyspace, key, item } = edited, value = bytesOf(record, "value");
-  if (item.version) return replace(edited, value, undefined, "Restored.");
-  const result = await write("kv.put", edited, { value_b64: btoa(value), if_absent: true, decide: "available" });
+  const ttlMs = record.ttl_ms && Math.max(1, Math.round(record.ttl_ms - (Date.now() - record.loadedMs)));
+  if (item.version) return replace(edited, value, ttlMs, "Restored.");
+  const result = await write("kv.put", edited, { value_b64: btoa(value), if_absent: true, decide: "available", ttl_ms: ttlMs });
   if (!result.detail && canUndo(await readKey({ ...edited, token: result.token }))) remember({ keyspace, key, before: null, version: result.version });
   await finish(edited, result, key, "Restored.");
 }

@@ -7,9 +7,9 @@ import { grantedPrefixes, session, urlOf } from "./api.js";
 import { byId, faint, html, line, note, setVisible, show } from "./dom.js";
 import { clock, countedExactly, display, preview } from "./format.js";
 
-const EVENTS_MAX = 12, TURN_MS = 200, TURN_PAUSE_MS = 2000, RETRY_MS = 500, BAD_REQUEST = 400;
+const EVENTS_MAX = 12, SEEN_MAX = 10000, TURN_MS = 200, TURN_PAUSE_MS = 2000, RETRY_MS = 500, BAD_REQUEST = 400;
 const events = [], windows = new BroadcastChannel("streams");
-// Each stream is { pattern, onEvent, onEnd, lastId, connection, notBeforeMs }.
+// Each stream is { pattern, onOpen, onEvent, onEnd, lastId, connection, notBeforeMs }.
 let streams = [], followed = null, sinceMs, staysConnected = false;
 
 // Keeps the streams going, and calls `onMemberChange` when the list of members may have changed.
@@ -40,14 +40,24 @@ function eventRow(event) {
   return html("li", {}, line(html("code", {}, preview(event, "topic")), preview(event, "data"), faint(event.origin, `received ${clock(event.ms)}`)));
 }
 
-const memberStream = (onChange) => ({
-  pattern: "peernode.member.*",
-  onEvent(event) {
-    if (!event.lost) addEvent({ ...event, data: JSON.parse(event.data).name });
-    onChange();
-  },
-  onEnd: onChange,
-});
+// A node's own events have no position, so a resumed stream can repeat them, and bring those from before the page.
+function memberStream(onChange) {
+  const seen = new Set();
+  let startMs = 0;
+  return {
+    pattern: "peernode.member.*",
+    onOpen: (response) => (startMs ||= Date.parse(response.headers.get("date")) || Date.now()),
+    onEvent(event) {
+      if (event.lost) return onChange();
+      const { name, at_ms } = JSON.parse(event.data);
+      if (at_ms < startMs || seen.has(event.data)) return;
+      if (seen.add(event.data).size > SEEN_MAX) seen.delete(seen.values().next().value);
+      addEvent({ ...event, data: name });
+      onChange();
+    },
+    onEnd: onChange,
+  };
+}
 
 // An `EventSource` cannot resume once it has been closed, so this reads the server-sent events itself.
 async function connect(stream) {
@@ -57,6 +67,7 @@ async function connect(stream) {
   if (response?.status === BAD_REQUEST) stream.lastId = "";
   if (response?.ok) {
     sinceMs ??= Date.now();
+    stream.onOpen?.(response);
     if (!staysConnected) setTimeout(() => connection.abort(), TURN_MS);
     await readMessages(response.body.pipeThrough(new TextDecoderStream()).getReader(), stream);
     if (!connection.signal.aborted) stream.onEnd?.();

@@ -36,7 +36,7 @@ export async function refreshHistory(form) {
   setVisible({ history: page.status !== FORBIDDEN, erase: page.items.length });
   const id = JSON.stringify([keyspace, key, item.version, canRestore, page.items.map(idOf), page.detail]);
   if (id === shownId) return;
-  shown = newestFirst(page.items);
+  shown = newestFirst(page.items).map((record) => ({ ...record, loadedMs: Date.now() }));
   shownId = id;
   settle("history");
   show("records", [
