@@ -16,6 +16,8 @@ class MethodSpec(NamedTuple):
     """The method changes nothing, so it may be retried on another node."""
     token_param: str | None = None
     """The parameter that takes a session token, if any: see api/session_tokens.py."""
+    reads_store: bool = False
+    """The method finds its keys by a scan, so the writes of a session token must be stored, and not only staged."""
     is_node_local: bool = False
     """The method concerns state that only the called node has."""
     is_shared: bool = False
@@ -62,6 +64,7 @@ READ = QUERY._replace(token_param="after", needs_keys=True)
 WRITE = ACTION._replace(token_param="after", needs_keys=True)
 PAGE = READ._replace(token_param="after_token")
 """A paginated read. Its `after` parameter is a key, so the session token is passed in `after_token`."""
+PAGED_WRITE = WRITE._replace(token_param="after_token", reads_store=True)
 NODE_LOCAL = ACTION._replace(is_node_local=True)
 NODE_QUERY = QUERY._replace(is_node_local=True)
 BLOB_ACTION = NODE_LOCAL._replace(needs_keys=True, http_alternative=USE_SOCKET)
@@ -98,12 +101,14 @@ METHOD_TABLE = {
     "kv.mput": WRITE.handled_by("api.data.kv.mput", sharded="multi_key.mput", shares_turn=True),
     "kv.mget": READ.handled_by("api.data.kv.mget", sharded="multi_key.mget"),
     "kv.scan": PAGE.handled_by("api.data.scan.scan", sharded="multi_key.scan"),
-    "kv.delete_prefix": WRITE.handled_by(
-        "features.delete_prefix.delete_prefix", token_param="after_token", sharded="multi_key.delete_prefix"
+    "kv.delete_prefix": PAGED_WRITE.handled_by(
+        "admin.delete_prefix.delete_prefix",
+        sharded="multi_key.delete_prefix",
+        on_replica="features.delete_prefix.delete_prefix",
     ),
     "kv.history": PAGE.handled_by("features.history.methods.history"),
-    "kv.recover": WRITE.handled_by("features.history.recovery.recover", token_param="after_token"),
-    "kv.erase": WRITE.handled_by("features.history.methods.erase", token_param="after_token"),
+    "kv.recover": PAGED_WRITE.handled_by("features.history.recovery.recover"),
+    "kv.erase": PAGED_WRITE.handled_by("features.history.methods.erase"),
     "kv.retain": ADMIN.handled_by("features.history.methods.retain", token_param="after", needs_keys=True),
     "kv.members": PAGE.handled_by("api.data.collections.members", sharded=AT_KEY),
     "kv.put_members": WRITE.handled_by("api.data.collections.put_members", sharded=AT_KEY),

@@ -345,6 +345,8 @@ class HistoryRecord(TypedDict):
     user: str
     node: str
     expires_in_ms: int
+    ttl_ms: int | None
+    """What would be left of the value's own TTL."""
 
 
 class KeptBack(TypedDict):

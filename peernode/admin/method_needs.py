@@ -231,7 +231,7 @@ METHOD_NEEDS: dict[str, NeedsRule] = {
     "lock.release": _lock,
     "sync.status": _always(READ_STATUS),
     "sync.keys": _range,
-    "sync.wait": _always(READ_ALL_KEYS),
+    "sync.wait": lambda api, params: [] if params.keyspaces == () else [READ_ALL_KEYS],
     "store.info": _always(READ_ALL_KEYS),
     "store.check": _always(READ_ALL_KEYS),
     "event.publish": lambda api, params: publish_needs(params.topic),

@@ -30,6 +30,7 @@ from peernode.protocol.tokens.session import (
 from peernode.protocol.tokens.watch import PACKED_PREFIX, expand_heads
 from peernode.protocol.wire.fields import Head
 
+from ..method_table import MethodSpec
 from .access.control import WRONG_CREDENTIAL
 from .api import Api
 from .call_shares import wait_for_heads
@@ -64,23 +65,21 @@ class ShardOutcome(NamedTuple):
     heads: list[ScopedHead]
 
 
-def with_session(
-    call: MethodFunction, token_param: str, *, reads: bool, sharded: MethodFunction | None = None
-) -> MethodFunction:
+def with_session(call: MethodFunction, spec: MethodSpec, sharded: MethodFunction | None) -> MethodFunction:
     """Wrap an RPC method so that it waits for the request's session token and responds with a new token.
 
-    `token_param` names the parameter that carries the token. A successful read returns a token only if that
-    parameter was given: tokens can be long in a large cluster, and the earliest Python clients pass every response
+    A successful read returns a token only if the
+    request has one: tokens can be long in a large cluster, and the earliest Python clients pass every response
     field to the `Item` constructor.
 
     `sharded` replaces `call` once the cluster has a sharded keyspace. It is chosen after the wait, which may bring
     the keyspace's definition. Only the root store is waited for here: each shard replica waits for its own heads.
     """
 
-    sharded_call = sharded or call
+    sharded_call, reads = sharded or call, spec.is_read_only
 
     def wrapper(api: Api, params: Params, respond: Responder[Any], sink: NotificationSink) -> None:
-        token: str | None = getattr(params, token_param)
+        token: str | None = getattr(params, spec.token_param or "")
         if not token:
             respond = partial(respond_with_token, api, respond, token is not None or not reads, ())
             (sharded_call if api.node.shards.definitions else call)(api, params, respond, sink)
@@ -88,7 +87,7 @@ def with_session(
             respond(session)
         else:
             resume = partial(on_caught_up, api, params, respond, session.shards, sink)
-            wait_for_heads(api, sink.user, session.root, resume, for_write=not reads)
+            wait_for_heads(api, sink.user, session.root, resume, for_write=not (reads or spec.reads_store))
 
     def on_caught_up(
         api: Api,

@@ -83,7 +83,7 @@ __all__ = [
 
 
 class Erasure(NamedTuple):
-    """How many earlier values `erase` has removed, and the members that could not be reached and still have them."""
+    """How many values `erase` has removed, and the members that may have copies: they are absent, or run 1.0."""
 
     erased: int
     unreachable: list[str]

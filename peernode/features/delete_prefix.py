@@ -9,17 +9,19 @@ from typing import Annotated, TypedDict
 import msgspec
 import trio
 
-from peernode.protocol.commit.request_types import TxnCommitted
+from peernode.protocol.commit.request_types import TxnCommitted, TxnConflicted
 from peernode.protocol.errors import Outcome, RequestError
-from peernode.protocol.inputs import Assign, Delete, Transact, WriteKeys
+from peernode.protocol.inputs import Assign, Delete, Expect, Transact, WriteKeys
 from peernode.protocol.keyspaces.definitions import DEFAULT_KEYSPACE, KeyspaceDefinition
 from peernode.protocol.keyspaces.policies import LWW
+from peernode.protocol.kv.conflicts.resolution import describe_key
 from peernode.protocol.kv.history.own_rows import charged_bytes
 from peernode.protocol.kv.reads import ScanPage
 from peernode.protocol.limits import HISTORY_BYTES_MAX, SCAN_BYTES_MAX, SCAN_ITEMS_MAX
 from peernode.protocol.outcomes import Written
 
 from ..api.api import Api
+from ..api.data.conflicts import KvConflicts, read_conflicts_page
 from ..api.data.txn import to_client_error
 from ..api.rpc_types import Params, Responder
 
@@ -59,7 +61,11 @@ def delete_prefix(api: Api, params: KvDeletePrefix, respond: Responder[DeletePre
     def delete_page() -> None:
         queries, name = api.store.queries, params.keyspace
         is_recorded = params.history or name in api.node.retention_rules
-        share = 2 if is_recorded else 1  # a transaction then checks each key too
+        keyspace = queries.resolve(name)
+        if isinstance(keyspace, RequestError):
+            respond(keyspace)
+            return
+        share = 2 if is_recorded or keyspace.voters else 1  # for the records, or a check of each key
         limit = min(params.limit, SCAN_ITEMS_MAX // share)
         page = queries.scan(
             name,
@@ -73,8 +79,6 @@ def delete_prefix(api: Api, params: KvDeletePrefix, respond: Responder[DeletePre
         if not isinstance(page, ScanPage):
             respond(page)
             return
-        keyspace = queries.resolve(name)
-        assert isinstance(keyspace, KeyspaceDefinition)  # or the scan would have failed
         keys = [*(entry.key for entry in page.items), *page.corrupt]
 
         def on_outcome(outcome: Outcome) -> None:
@@ -82,10 +86,20 @@ def delete_prefix(api: Api, params: KvDeletePrefix, respond: Responder[DeletePre
                 respond({"deleted": len(outcome.entries), "next": page.next})
             elif isinstance(outcome, TxnCommitted):
                 respond({"deleted": len(keys), "next": page.next})
+            elif isinstance(outcome, TxnConflicted) and (gone := absent_keys(outcome).intersection(keys)):
+                keys[:] = [key for key in keys if key not in gone]
+                delete_keys(api, keyspace, keys, on_outcome)
             else:
                 respond(to_client_error(api, outcome, name))
 
-        delete_keys(api, keyspace, keys, on_outcome)
+        if (
+            keyspace.rules.shows_siblings
+            and params.after is None
+            and (error := unresolved_error(api, params))
+        ):
+            respond(error)
+        else:
+            delete_keys(api, keyspace, keys, on_outcome)
 
     async def delete_if_history_has_room() -> None:
         if await fits_into_history(api, params):
@@ -97,6 +111,19 @@ def delete_prefix(api: Api, params: KvDeletePrefix, respond: Responder[DeletePre
         api.runtime.start_task(delete_if_history_has_room)
     else:
         api.when_durable(delete_page)
+
+
+def absent_keys(conflict: TxnConflicted) -> set[bytes]:
+    return {key for (_, key), current in conflict.current if current.value is None}
+
+
+def unresolved_error(api: Api, params: KvDeletePrefix) -> RequestError | None:
+    """Return an error if a key with the prefix has several versions, as it then cannot be deleted."""
+    page = read_conflicts_page(api, KvConflicts(params.keyspace, params.prefix, limit=1))
+    if isinstance(page, RequestError) or not page["items"]:
+        return None
+    text = f"nothing was deleted, because {describe_key(page['items'][0]['key'])} has an unresolved conflict"
+    return RequestError("conflict", text, "resolve those that `peernode kv conflicts` lists, and try again")
 
 
 async def fits_into_history(api: Api, params: KvDeletePrefix) -> bool:
@@ -127,7 +154,8 @@ def delete_keys(
     if not keys:
         on_outcome(Written(()))
     elif keyspace.voters:
-        api.dispatch(Transact(on_outcome, (), tuple(Assign(keyspace.name, key, None) for key in keys)))
+        checks = tuple(Expect(keyspace.name, key, "present") for key in keys)  # so that each is counted once
+        api.dispatch(Transact(on_outcome, checks, tuple(Assign(keyspace.name, key, None) for key in keys)))
     elif keyspace.policy == LWW:
         api.dispatch(WriteKeys(on_outcome, keyspace.name, keys, [None] * len(keys), [0] * len(keys)))
     else:

@@ -69,11 +69,7 @@ def load_method(name: str) -> MethodHandler:
     sharded = None if spec.token_param is None else with_shards(name, function)
     if "history" in params_type.__struct_fields__:
         function, sharded = with_history(function), sharded and with_history(sharded)
-    handler = (
-        function
-        if spec.token_param is None
-        else with_session(function, spec.token_param, reads=spec.is_read_only, sharded=sharded)
-    )
+    handler = function if spec.token_param is None else with_session(function, spec, sharded)
     if name == "kv.watch":
         handler = following_name(handler)
     return MethodHandler(params_type, handler, bool(sink) or spec.token_param is not None)

@@ -11,7 +11,6 @@ import msgspec
 
 from ..clock import timestamp_ms
 from ..collections.layout import is_header
-from ..core.blob_format import reference_in
 from ..core.component import Component, InputHandler
 from ..core.effects import Reply
 from ..core.rows import Entry
@@ -32,11 +31,10 @@ from ..kv.history.inputs import (
     SetRetention,
 )
 from ..kv.history.own_rows import NewRecord, OwnRows
-from ..kv.history.records import Record, stem_of
+from ..kv.history.records import Record, is_keepable, stem_of
 from ..limits import (
     HISTORY_COMMIT_BYTES_MAX,
     HISTORY_KEEP_MS,
-    HISTORY_VALUE_BYTES_MAX,
     SCAN_ITEMS_MAX,
 )
 from ..outcomes import Done
@@ -130,7 +128,7 @@ class HistoryKeeper(Component):
         assert self._own is not None
         _, old, version, successor, is_unchanged = replacement
         size, link = len(old.value or b""), self._own.last_unchanged(stem)
-        is_kept = size <= HISTORY_VALUE_BYTES_MAX and not is_unchanged and reference_in(old.value) is None
+        is_kept = not is_unchanged and is_keepable(old)
         return Record(
             key=old.key,
             value=old.value if is_kept else None,

@@ -288,7 +288,7 @@ def delete_keys(
     The values stay in the history for 7 days, where `kv recover` finds them and `kv erase` removes them.
 
     Exits with code 3 if none of the keys existed. --prefix deletes the keys that `ls` lists, up to 1,000 at a time.
-    If it is interrupted, run it again.
+    If it is interrupted, run it again. In a `manual` keyspace, resolve their conflicts first.
 
     \b
     peernode del greeting
@@ -320,8 +320,9 @@ def delete_keys(
     report_history(context, history)
     if history["kept"] and not context.output.is_json:
         options = ["--prefix"] * is_prefix + (["--keyspace", quote(keyspace)] if keyspace else [])
+        key = one_line(quote(keys[0])) if len(keys) == 1 else "KEY"
         command = " ".join(
-            ["peernode kv erase", one_line(quote(keys[0])) if len(keys) == 1 else "KEY", *options]
+            ["peernode kv erase", *([*options, "--", key] if key[0] == "-" else [key, *options])]
         )
         kept = "the value is" if history["kept"] == 1 else f"{history['kept']} values are"
         context.note(f"{kept} kept for `kv recover`; to erase: {command}")

@@ -83,7 +83,7 @@ def recover(
     output = context.output
     with context.connect() as node:
         before_s, until_s = time_s(context, node, "--before", before), time_s(context, node, "--until", until)
-        warnings = missing_writes(context, node)
+        warnings = missing_writes(context, node, notes_absent=True)
         result = node.recover(
             fsencode(key),
             prefix=is_prefix,
@@ -145,7 +145,10 @@ def erase(context: Context, key: str, is_prefix: bool, keyspace: str | None) -> 
     context.output.result(document, f"erased {erased} earlier value{'s' * (erased != 1)}")
     for line in (
         *warnings,
-        *(f"{one_line(name)} cannot be reached, and still has its copies" for name in unreachable),
+        *(
+            f"{one_line(name)} cannot be reached or runs 1.0, and may still have copies"
+            for name in unreachable
+        ),
     ):
         context.note(line)
     return EXIT_DEGRADED if unreachable or warnings else 0 if erased else 3
@@ -188,9 +191,14 @@ def time_s(context: Context, node: Client, option: str, text: str | None) -> flo
     return None if text is None else read_time(context, option, text, ClusterClock(node).now_ms()) / 1000
 
 
-def missing_writes(context: Context, node: Client) -> list[str]:
+def missing_writes(context: Context, node: Client, *, notes_absent: bool = False) -> list[str]:
     """Wait for the writes of the reachable members, and return a warning if some have not arrived."""
-    awaited = awaited_parts(catch_up(node, context.output, []))
+    result = catch_up(node, context.output, [])
+    if notes_absent and (names := one_line(", ".join(result["unreachable"]))):
+        context.note(
+            f"could not reach {names}: a change that only they have loses, and shows in `kv conflicts`"
+        )
+    awaited = awaited_parts(result)
     return [f"this node may lack records: {one_line(describe(awaited))}"] if awaited else []
 
 

@@ -19,7 +19,7 @@ from ...activity_reports import LogPage
 from ...api.access.control import Login
 from ...api.access.needs import READ_ALL_KEYS, READ_STATUS
 from ...api.reported_findings import reported_findings
-from ...responses import Member, NodeFinding, TransactionStatus
+from ...responses import CaughtUp, Member, NodeFinding, TransactionStatus
 from ...text.leaves import PUBLIC_PROBLEMS, Leaf, LeafPage, MemberProblems
 from ..events.requests import EventRequestResponse, ReplyView
 
@@ -52,6 +52,12 @@ def visible_leaf(login: Login | None, leaf: Leaf) -> Leaf:
         return leaf
     problems = [f"the leaf has a problem; {DETAILS_HINT}"] * bool(leaf["problems"])
     return {**leaf, "problems": problems, "site_problems": _public_problems(leaf["site_problems"])}
+
+
+def _caught_up(login: Login, response: CaughtUp) -> CaughtUp:
+    if _may_see_keys(login):
+        return response
+    return {**response, "missing": [{**part, "reason": DETAILS_HINT} for part in response["missing"]]}
 
 
 def _member_problems(login: Login, members: list[MemberProblems]) -> list[MemberProblems]:
@@ -120,6 +126,7 @@ REDACTIONS: dict[str, Redaction] = {
     "members.problems": _member_problems,
     "leaf.list": _leaves,
     "node.log": _log,
+    "sync.wait": _caught_up,
     "txn.status": _transaction,
     "txn.list": lambda login, statuses: [_transaction(login, status) for status in statuses],
 }

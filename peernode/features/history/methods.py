@@ -9,6 +9,7 @@ import msgspec
 
 from peernode.protocol.core.rows import Entry
 from peernode.protocol.errors import Outcome, RequestError
+from peernode.protocol.features.conditions.candidates import is_upgraded
 from peernode.protocol.inputs import Barrier
 from peernode.protocol.keyspaces.definitions import DEFAULT_KEYSPACE
 from peernode.protocol.keyspaces.retention import rule_key
@@ -127,6 +128,7 @@ def erase(api: Api, params: KeyRangeParams, respond: Responder[EraseResponse]) -
                 node
                 for node in candidates.expected_data_members()
                 if not candidates.is_reachable(node, now_s)
+                or not ((record := candidates.record_of(node)) and is_upgraded(record))
             )
             names = sorted(name_of(api, node) for node in absent)
             respond({"erased": outcome.count, "unreachable": names, "next": outcome.next})
@@ -187,6 +189,7 @@ def records_in(api: Api, keys: KeyRange, after: bytes | None) -> Iterator[KeyRec
 
 
 def record_view(api: Api, record: Record, row: Entry) -> HistoryRecord:
+    time_ms = api.node.time_ms(api.now())
     return {
         "key": record.key,
         "value": record.value,
@@ -197,5 +200,6 @@ def record_view(api: Api, record: Record, row: Entry) -> HistoryRecord:
         "change": "deleted" if record.successor is None else "replaced",
         "user": record.user,
         "node": name_of(api, row.node),
-        "expires_in_ms": row.expires_ms - api.node.time_ms(api.now()),
+        "expires_in_ms": row.expires_ms - time_ms,
+        "ttl_ms": record.expires_ms - time_ms if record.expires_ms else None,
     }

@@ -1,6 +1,7 @@
 """The method `kv.recover`, which writes earlier values back. It never destroys a change that was not shown.
 
 - A key whose current version no record accounts for has been changed by a write without history. It is left alone.
+- So is a key whose current value the history cannot keep.
 - With `until_ms`, so is a key that has changed after a dry run at that time.
 - Each write is conditional on the version that was judged, and keeps the value that it replaces.
 """
@@ -13,7 +14,7 @@ from typing import Literal, NamedTuple
 from peernode.protocol.clock import timestamp_ms
 from peernode.protocol.core.rows import Entry
 from peernode.protocol.errors import RequestError
-from peernode.protocol.kv.history.records import KeyRange, Record, end_of
+from peernode.protocol.kv.history.records import KeyRange, Record, end_of, is_keepable
 from peernode.protocol.limits import SCAN_BYTES_MAX, SCAN_ROWS_MAX
 from peernode.protocol.replica.store import CorruptRow
 
@@ -30,7 +31,8 @@ from .writes import with_history
 
 PAGE_KEYS = 200
 """The keys that one call judges. It writes them concurrently."""
-UNRECORDED = "a write without history has changed it since; to replace that too, use --overwrite"
+UNRECORDED = "it has been created, changed or ended since, without a record; to replace that, use --overwrite"
+UNKEPT = "the history cannot keep its current value; to lose that, use --overwrite"
 
 put = with_history(with_decider("kv.put", kv.put))
 
@@ -133,11 +135,19 @@ class RecoveryPage:
         if not (params.overwrite or (made_ms if current else changes[-1][0].successor is None)):
             self._leave("failed", record, UNRECORDED)
             return None
+        if not (params.overwrite or current is None or self._can_keep(current)):
+            self._leave("failed", record, UNKEPT)
+            return None
         changed_ms = max(made_ms, default=timestamp_ms(current.hlc) if current else 0)
         if params.until_ms is not None and changed_ms > params.until_ms:
             self._leave("skipped", record, "it has changed after --until")
             return None
         return Choice(record, row, version)
+
+    def _can_keep(self, current: Entry) -> bool:
+        name = self._api.node.canonical_keyspace_name(self._params.keyspace)
+        keep_ms = self._api.node.history.keep_ms(name, current.key, has_asked=True)
+        return bool(keep_ms) and is_keepable(current) and not (current.is_ephemeral or current.is_counter)
 
     def _write(self, choice: Choice) -> None:
         record = choice.record

@@ -37,6 +37,7 @@ from ...api.api import Api, FeatureState
 from ...api.call_shares import wait_for_heads
 from ...api.data.kv import KvMget
 from ...api.rpc_types import Responder
+from ...method_table import METHOD_TABLE, WRITE
 from ..conditional_params import ConditionalParams, is_conditional, mode_of, with_decided
 from .services import ServiceCall, ServiceFunction, decode_call, decode_result, encode_result, load_service
 from .shard_api import evaluate, replica_of, shard_api
@@ -284,7 +285,8 @@ def run_service(view: Api, call: ServiceCall, respond: Callable[[object], None])
         function(view, call.params, respond)
     else:
         user = call.caller.user if call.caller else ""
-        wait_for_heads(view, user, tuple(heads), on_caught_up, for_write=call.is_write)
+        for_write = call.is_write and not METHOD_TABLE.get(call.service, WRITE).reads_store
+        wait_for_heads(view, user, tuple(heads), on_caught_up, for_write=for_write)
 
 
 def _run_conditional(

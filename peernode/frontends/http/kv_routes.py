@@ -68,6 +68,8 @@ async def delete(api: Api, request: HttpRequest) -> HttpResponse:
 
 async def delete_prefix(api: Api, request: HttpRequest) -> HttpResponse:
     """Delete the keys that start with `prefix`, and return their number. An empty prefix needs `all`."""
+    if request.query.get("all") == b"":  # as from a shell variable that is not set
+        raise invalid("all must be true or false")
     return await run_all_pages(api, request, "kv.delete_prefix", "deleted")
 
 

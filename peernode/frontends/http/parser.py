@@ -53,9 +53,7 @@ class RequestParser:
         if not self.buffer:
             return None
         if (end := HEAD_END.search(self.buffer, self._searched_bytes)) is None:
-            if not VERB.match(
-                self.buffer, 0, 1
-            ):  # a client that has sent a TLS handshake waits for an answer
+            if not VERB.match(self.buffer, 0, 1):  # a client that has sent a TLS handshake would wait
                 raise malformed("the request line is malformed")
             if len(self.buffer) > HTTP_HEAD_BYTES_MAX:
                 raise malformed("the headers are too long", status=HTTPStatus.REQUEST_HEADER_FIELDS_TOO_LARGE)

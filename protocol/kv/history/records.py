@@ -16,9 +16,11 @@ from typing import NamedTuple
 
 import msgspec
 
+from ...core.blob_format import reference_in
 from ...core.rows import Entry
 from ...errors import try_decode
 from ...keyspaces.definitions import CONFLICT_LOG_KEYSPACE
+from ...limits import HISTORY_VALUE_BYTES_MAX
 from ...replica.store import Store
 from ...types import FullKey
 
@@ -75,6 +77,11 @@ class KeyRecords(NamedTuple):
     stem: bytes
     records: list[tuple[Record, Entry]]
     row_count: int
+
+
+def is_keepable(entry: Entry) -> bool:
+    """Return whether a record can hold the value of an entry, and not only its size."""
+    return len(entry.value or b"") <= HISTORY_VALUE_BYTES_MAX and reference_in(entry.value) is None
 
 
 def stem_of(full_key: FullKey) -> bytes:

@@ -68,7 +68,9 @@ def test_command_and_http(web, node):
     assert json.loads(command("del", "--prefix", "cli/", "--json").stdout)["deleted"] == 2
     assert [command("del", "--prefix", prefix).returncode for prefix in ("cli/", "")] == [3, 2]
     assert json.loads(web.ask("DELETE", "/v1/kv?prefix=web/").body)["deleted"] == 1
-    assert [web.ask("DELETE", path).status for path in ("/v1/kv?prefix=", "/v1/kv/")] == [400, 400]
+    assert [web.ask("DELETE", path).status for path in ("/v1/kv?prefix=", "/v1/kv/", "/v1/kv?all=")] == [
+        400
+    ] * 3
     assert node.get("kept").value == b"1"
 
 
@@ -88,3 +90,13 @@ def test_http_and_the_command_wait_in_line(web, node):
         node.release(lease)
         granted = json.loads(second.result().body)
         assert lease.fence < int(first.stdout.read()) < granted["fence"] and "waited_ms" in granted
+
+
+def test_an_unresolved_conflict_stops_the_call_before_it_begins(node):
+    """The error names the key, and all keys stay."""
+    node.put("open/a", "1", keyspace="manual")
+    for value in "12":
+        node.put("open/b", value, keyspace="manual", context="")
+    with pytest.raises(peernode.Conflict, match=r"nothing was deleted.*open/b"):
+        node.delete_prefix("open/", keyspace="manual")
+    assert node.get("open/a", keyspace="manual")

@@ -240,3 +240,51 @@ def test_import_is_undone_after_its_node_is_killed(daemons, tmp_path, monkeypatc
         assert (undone.returncode, f"left alone: {keys[7]}:" in undone.stderr) == (8, True), undone.stderr
         now = {item.key.decode(): item.value for item in node.scan(keyspace="app")}
         assert now == dict.fromkeys(keys, b"good") | {keys[7]: b"newer"}
+
+
+@pytest.mark.parametrize("keyspace", [*POLICIES, "sharded"])
+def test_a_scan_that_writes_sees_the_writes_of_its_token(web, node, keyspace):
+    """`delete_prefix`, `recover` and `erase` on the late member find what was just written elsewhere."""
+    with web.members[2].connect() as late:
+        node.put("fresh/a", "1", keyspace=keyspace)
+        assert late.delete_prefix("fresh/", keyspace=keyspace, after=node.token()) == 1
+        if keyspace != "sharded":
+            for value in "12":
+                node.put("fresh/b", value, keyspace=keyspace, history=True, after=late.token())
+            assert len(late.recover("fresh/b", keyspace=keyspace, after=node.token())["recovered"]) == 1
+            assert node.erase("fresh/b", keyspace=keyspace, after=late.token()).erased == 2
+
+
+@pytest.mark.parametrize("keyspace", ["coordinated", "primary"])
+def test_voters_delete_a_prefix_exactly(web, node, keyspace):
+    """Without a token, the late member finds a committed key. Concurrent calls count each key once."""
+
+    def delete(member):
+        with member.connect() as client:
+            return client.delete_prefix("exact/", keyspace=keyspace)
+
+    node.put("exact/a", "1", keyspace=keyspace)
+    assert delete(web.members[2]) == 1
+    node.put_many({f"exact/{number}": "1" for number in range(50)}, keyspace=keyspace)
+    with ThreadPoolExecutor() as threads:
+        assert sum(threads.map(delete, web.members)) == 50
+
+
+def test_recover_spares_a_value_that_it_cannot_keep(node):
+    """The value is too large for a record, or a rule forbids one. Only `overwrite` replaces it."""
+    for key, current in (("unkept/large", bytes(VALUE_BYTES_MAX)), ("unkept/secret", b"new")):
+        node.put(key, "old")
+        node.put(key, current, history=True)
+        node.call("kv.retain", prefix="unkept/secret", keep_ms=0 if key.endswith("secret") else None)
+        assert "cannot keep" in node.recover(key)["failed"][0]["why"]
+        assert node.get(key).value == current
+        assert node.recover(key, overwrite=True)["recovered"]
+
+
+def test_a_writer_recovers_and_erases_with_the_commands(web, node, tmp_path, monkeypatch):
+    """The grant to write a prefix is enough."""
+    (tmp_path / "password").write_text(add_user(node, "writer", "write --keyspace default --prefix own/"))
+    login = {"PEERNODE_PASSWORD_FILE": str(tmp_path / "password")}
+    monkeypatch.setattr(harness, "environment", lambda home: environment(home) | login)
+    for words in ("set own/a 1", "del own/a", "kv recover own/a", "kv erase own/a"):
+        assert (result := run(web, *words.split())).returncode == 0, result.stderr
