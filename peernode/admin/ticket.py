@@ -10,8 +10,8 @@ from peernode.protocol.access.rows import AccessRow, CredentialKind, UserCredent
 from peernode.protocol.errors import Outcome, RequestError
 from peernode.protocol.identity.tickets import ClientTicketRow, Ticket, UserTicketRow, id_of
 from peernode.protocol.inputs import WaitUntilWritable
+from peernode.protocol.lifecycle.invitations import CreateTicket, RevokeTicket, check_bounds
 from peernode.protocol.lifecycle.users import AccessChanged
-from peernode.protocol.membership.admission.invitations import CreateTicket, RevokeTicket, check_bounds
 from peernode.protocol.membership.aliases import host_of, is_private
 from peernode.protocol.outcomes import Done, TicketCreated
 from peernode.protocol.recovery.first_sync import NOT_FORMED

@@ -64,6 +64,12 @@ TICKET_UNKNOWN = RequestError(
     f"{NO_SUCH_TICKET} on this member: it was revoked, or has not reached this member",
     "on any member: peernode invite",
 )
+NOT_READY = RequestError(
+    "unavailable",
+    "this member has just started, or is still catching up with the cluster's data",
+    "try again",
+    retryable=True,
+)
 TICKET_ENDED = RequestError(
     "not_allowed",
     f"{NO_SUCH_TICKET} on this member: it was revoked or has expired",

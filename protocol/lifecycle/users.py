@@ -19,11 +19,11 @@ from ..core.effects import Reply
 from ..core.rows import Entry
 from ..core.turn import Turn
 from ..errors import Outcome, RequestError
+from ..identity.tickets import NOT_READY
 from ..inputs import Input
 from ..keyspaces.definitions import SYSTEM_KEYSPACE
 from ..keyspaces.index import Keyspaces
 from ..limits import ACCESS_CHANGES_WAITING_MAX
-from ..membership.admission.invitations import NOT_READY
 from ..replica.replica import Replica
 from ..types import CommitNumber
 

@@ -111,12 +111,12 @@ from peernode.protocol.keyspaces.policies import FWW, MANUAL, POLICIES
 from peernode.protocol.kv.history.inputs import Author, EraseHistory, KeepValues, RecordedWrite, SetRetention
 from peernode.protocol.kv.history.records import KeyRange
 from peernode.protocol.lifecycle.drain import Leave
+from peernode.protocol.lifecycle.invitations import CreateTicket, RedeemTicket, RevokeTicket
 from peernode.protocol.lifecycle.known_peers import Join, SeedsResolved
 from peernode.protocol.lifecycle.removal import ForgetMember, Revoke
 from peernode.protocol.lifecycle.users import ChangeAccess
 from peernode.protocol.links.bulk_dial import RequestBulkDial
 from peernode.protocol.membership.admission.cert_renewal import CertificatesInstalled
-from peernode.protocol.membership.admission.invitations import CreateTicket, RedeemTicket, RevokeTicket
 from peernode.protocol.membership.record import Heartbeat
 from peernode.protocol.membership.relays.relayed_links import RelayJoinFailed, RequestRelayedBulk
 from peernode.protocol.membership.tags import ChangeTags

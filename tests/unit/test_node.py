@@ -11,6 +11,7 @@ import pytest
 from peernode.protocol.core.effects import Disconnect, Reply, Send, Stage
 from peernode.protocol.errors import CloseReason, RequestError
 from peernode.protocol.inputs import Barrier, Delete, Put, Tick
+from peernode.protocol.lifecycle.invitations import RevokeTicket
 from peernode.protocol.limits import (
     KEY_BYTES_MAX,
     LINK_FRAMES_BURST_MAX,
@@ -18,7 +19,6 @@ from peernode.protocol.limits import (
     TTL_MS_MAX,
     VALUE_BYTES_MAX,
 )
-from peernode.protocol.membership.admission.invitations import RevokeTicket
 from peernode.protocol.membership.record import Heartbeat
 from peernode.protocol.outcomes import BarrierPassed, Done, KeyAbsent, TicketCreated, TicketRedeemed, Written
 from peernode.protocol.replica.entry import WireEntry, version_text

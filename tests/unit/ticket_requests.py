@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from peernode.protocol.identity.tickets import JoinChallenge, Ticket, answer_challenge
-from peernode.protocol.membership.admission.invitations import CreateTicket, RedeemTicket
+from peernode.protocol.lifecycle.invitations import CreateTicket, RedeemTicket
 
 from .fixtures.messages import ALICE, ALICE_CHAINS, CLUSTER_KEY, key
 from .fixtures.node import Rig

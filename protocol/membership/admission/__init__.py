@@ -1,5 +1,5 @@
 """Controls which nodes may be members.
 
-Start with invitations.py (join tickets). revocation.py holds permanent removals, and cert_renewal.py shortens long
-certificate chains.
+revocation.py holds permanent removals, and cert_renewal.py shortens long certificate chains. Join tickets are in
+lifecycle/invitations.py, because they are replicated.
 """

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from peernode.protocol.errors import RequestError
-from peernode.protocol.membership.admission.invitations import RedeemTicket
+from peernode.protocol.lifecycle.invitations import RedeemTicket
 
 from ..fixtures.node import Rig, outcomes
 

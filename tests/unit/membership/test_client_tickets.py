@@ -10,8 +10,8 @@ from msgspec.structs import astuple, replace
 from peernode.protocol.access.rows import AccessRow, CredentialKind, UserCredential
 from peernode.protocol.errors import RequestError
 from peernode.protocol.identity.tickets import CLIENT_TICKET_ERROR, ClientJoinRequest
+from peernode.protocol.lifecycle.invitations import RedeemTicket
 from peernode.protocol.lifecycle.users import ChangeAccess
-from peernode.protocol.membership.admission.invitations import RedeemTicket
 from peernode.protocol.outcomes import TicketRedeemed
 
 from ..fixtures.messages import ALICE, key

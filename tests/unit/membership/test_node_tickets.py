@@ -10,6 +10,7 @@ from msgspec.structs import replace
 
 from peernode.protocol.core.effects import Effect
 from peernode.protocol.identity.tickets import (
+    NOT_READY,
     SIGNATURE_DOMAIN,
     TICKET_ENDED,
     _proof,
@@ -17,8 +18,8 @@ from peernode.protocol.identity.tickets import (
     grant_key_of,
     ticket_signature,
 )
+from peernode.protocol.lifecycle.invitations import RedeemTicket
 from peernode.protocol.lifecycle.node_tickets import SignedTerms
-from peernode.protocol.membership.admission.invitations import NOT_READY, RedeemTicket
 from peernode.protocol.outcomes import TicketCreated, TicketRedeemed
 from peernode.protocol.replica.messages import Batch, DurableAck
 

@@ -6,19 +6,19 @@ response to a change also waits briefly for the connected members, so that the c
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Mapping
 from hashlib import sha256
-from typing import Protocol
 
 import msgspec
 
-from ...clock import ClusterTime
-from ...core.component import Component, InputHandler
-from ...core.rows import Entry, RecordRow
-from ...core.turn import Turn
-from ...errors import Outcome, RequestError
-from ...identity.certificates import PathTooLong
-from ...identity.tickets import (
+from ..clock import ClusterTime
+from ..core.component import Component, InputHandler
+from ..core.rows import Entry, RecordRow
+from ..core.turn import Turn
+from ..errors import Outcome, RequestError
+from ..identity.certificates import PathTooLong
+from ..identity.tickets import (
+    NOT_READY,
     TICKET_ENDED,
     ClientTicketRow,
     JoinGranted,
@@ -30,22 +30,20 @@ from ...identity.tickets import (
     check_join_request,
     grant_proof,
 )
-from ...inputs import Input
-from ...limits import TICKET_ADDRESSES_MAX, TICKET_TTL_MS_MAX, TICKET_USES_MAX, TICKETS_MAX
-from ...outcomes import Done, TicketCreated, TicketRedeemed
-from ...types import CertificateChains, Keys, NodeId, Validity
-from ..cluster_view import ClusterView
-from .revocation import Revocations
+from ..inputs import Input
+from ..kv.writes import KeyWriter
+from ..limits import TICKET_ADDRESSES_MAX, TICKET_TTL_MS_MAX, TICKET_USES_MAX, TICKETS_MAX
+from ..membership.admission.revocation import Revocations
+from ..membership.cluster_view import ClusterView
+from ..outcomes import Done, TicketCreated, TicketRedeemed
+from ..types import CertificateChains, Keys, NodeId, Validity
+from .client_tickets import ClientTickets
+from .lifetimes import CredentialLifetimes
+from .node_tickets import NodeTickets
+from .user_tickets import UserTickets
 
 TICKET_RECORD, CLIENT_TICKET_RECORD = "ticket", "program-ticket"
 """The record kinds under which node tickets and client tickets are stored."""
-
-NOT_READY = RequestError(
-    "unavailable",
-    "this member has just started, or is still catching up with the cluster's data",
-    "try again",
-    retryable=True,
-)
 
 
 class CreateTicket(Input, frozen=True):
@@ -88,70 +86,6 @@ class RedeemTicket(Input, frozen=True):
     is_recheck: bool = False
 
 
-class ClientTicketStore(Protocol):
-    """The interface to the replicated remote-client tickets of all members (see lifecycle/client_tickets.py)."""
-
-    def may_write(self, turn: Turn) -> bool: ...
-    def is_caught_up(self, turn: Turn) -> bool: ...
-
-    def has_fetched_all(self, turn: Turn) -> bool: ...
-    def find(self, ticket_id: bytes) -> ClientTicketRow | None: ...
-    def ids(self) -> list[bytes]: ...
-    def write_times(self) -> dict[Validity, int]: ...
-    def is_dropped(self, ticket_id: bytes) -> bool: ...
-    def users(self, ticket_id: bytes) -> list[NodeId]: ...
-    def has_live(self, time_ms: int) -> bool: ...
-    def share(self, turn: Turn, row: ClientTicketRow) -> Entry: ...
-    def used(self) -> list[ClientTicketRow]: ...
-    def record_use(self, turn: Turn, row: ClientTicketRow, client: bytes) -> Entry: ...
-    def drop(self, turn: Turn, ticket_id: bytes) -> Entry: ...
-
-
-class NodeTicketStore(Protocol):
-    """The interface to the replicated node tickets of all members (see lifecycle/node_tickets.py)."""
-
-    def find(self, ticket_id: bytes) -> SharedTicketRow | None: ...
-    def ids(self) -> list[bytes]: ...
-    def write_times(self) -> dict[Validity, int]: ...
-    def is_known(self, ticket_id: bytes) -> bool: ...
-    def is_own(self, ticket_id: bytes) -> bool: ...
-    def has_live(self, time_ms: int) -> bool: ...
-    def share(self, turn: Turn, row: TicketRow, secret: bytes) -> Entry: ...
-    def record_use(self, turn: Turn, ticket_id: bytes, joiner: NodeId) -> Entry: ...
-    def withdraw_use(self, turn: Turn, ticket_id: bytes, joiner: NodeId) -> None: ...
-    def drop(self, turn: Turn, ticket_id: bytes) -> Entry: ...
-    def drop_expired(self, turn: Turn, time_ms: int) -> None: ...
-
-
-class UserTicketStore(Protocol):
-    """The interface to the client tickets of users (see lifecycle/user_tickets.py)."""
-
-    @property
-    def is_complete(self) -> bool: ...
-    def find(self, ticket_id: bytes) -> UserTicketRow | None: ...
-    def listed(self) -> Iterable[UserTicketRow]: ...
-    def has_received(self, ticket_id: bytes) -> bool: ...
-    def has_live(self, time_ms: int) -> bool: ...
-    def is_revoked(self, client: bytes) -> bool: ...
-    def check_client(self, row: UserTicketRow, request: JoinRequest) -> RequestError | None: ...
-    def record_use(
-        self, turn: Turn, row: UserTicketRow, client: NodeId, nonce: bytes, time_ms: int
-    ) -> Entry | None: ...
-
-
-class Lifetimes(Protocol):
-    """Makes a ticket expire after its TTL even if the clock is set back (see lifecycle/lifetimes.py)."""
-
-    def begin(self, turn: Turn, validity: Validity, ttl_ms: int) -> None: ...
-    def expiry_ms(self, validity: Validity) -> int: ...
-
-
-class ReplicationWaiter(Protocol):
-    """Delays a response until the connected members hold an entry, or a timeout passes (see kv/writes.py)."""
-
-    def reply_when_replicated(self, turn: Turn, ref: object, outcome: Outcome, entry: Entry) -> None: ...
-
-
 class Invitations(Component):
     """Creates, redeems and revokes join tickets.
 
@@ -164,13 +98,13 @@ class Invitations(Component):
         load_records: Callable[[str], dict[bytes, bytes]],
         revocations: Revocations,
         cluster: ClusterView,
-        client_tickets: ClientTicketStore,
+        client_tickets: ClientTickets,
         *,
         time: ClusterTime,
-        node_tickets: NodeTicketStore,
-        user_tickets: UserTicketStore,
-        lifetimes: Lifetimes,
-        replication: ReplicationWaiter,
+        node_tickets: NodeTickets,
+        user_tickets: UserTickets,
+        lifetimes: CredentialLifetimes,
+        replication: KeyWriter,
     ) -> None:
         self._client_tickets, self._node_tickets = client_tickets, node_tickets
         self._user_tickets, self._lifetimes = user_tickets, lifetimes
