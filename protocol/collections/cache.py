@@ -16,6 +16,8 @@ from __future__ import annotations
 from collections import OrderedDict, deque
 from itertools import count
 
+import msgspec
+
 from ..core.component import Component
 from ..core.rows import Entry
 from ..core.turn import Turn
@@ -59,65 +61,45 @@ class IndexTooLarge(Exception):
     """The index of a collection does not fit into the cache."""
 
 
-class CachedView:
+class CachedView(msgspec.Struct, eq=False):
     """The cached state of one key as of its last lookup. `kind` is None if the key is not a collection."""
 
-    __slots__ = (
-        "charged_bytes",
-        "cursor",
-        "deadline_ms",
-        "effective_floor",
-        "entry",
-        "floor",
-        "index",
-        "is_packed",
-        "kind",
-        "latest",
-        "loading_ms",
-        "owner",
-        "prefix",
-        "probed_ms",
-        "retry_ms",
-        "serial",
-        "ttl_row",
-        "valid_from_ms",
-        "valid_until_ms",
-        "witnesses",
-    )
+    prefix: bytes
+    serial: int
+    """A serial number that changes whenever a member or the TTL of the collection is written."""
+    owner: CollectionCache
+    entry: Entry | None = None
+    ttl_row: Entry | None = None
+    floor: int = 0
+    effective_floor: int = 0
+    deadline_ms: int = 0
+    kind: CollectionKind | None = None
+    is_packed: bool = False
+    valid_from_ms: int = 0
+    valid_until_ms: int = 0
+    """The times between which the view needs no update, as long as the key has the same `entry`."""
+    probed_ms: int = NEVER_MS
+    """When `kind` was last read from the rows.
 
-    def __init__(self, prefix: bytes, serial: int, owner: CollectionCache) -> None:
-        self.prefix, self.owner = prefix, owner
-        self.serial = serial
-        """A serial number that changes whenever a member or the TTL of the collection is written."""
-        self.entry: Entry | None = None
-        self.ttl_row: Entry | None = None
-        self.floor = self.effective_floor = self.deadline_ms = 0
-        self.kind: CollectionKind | None = None
-        self.is_packed = False
-        self.valid_from_ms = self.valid_until_ms = 0
-        """The times between which the view needs no update, as long as the key has the same `entry`."""
-        self.probed_ms = NEVER_MS
-        """When `kind` was last read from the rows.
+    It stays valid from then on, as long as a row in `witnesses` is live.
+    """
+    witnesses: dict[bytes, int] = {}
+    """The expiry times, by row key, of a few member rows of `kind` that prove that the
+    collection is not empty.
+    """
+    latest: tuple[int, bytes] | None = None
+    """The write timestamp and key of the newest member row of `kind`, or None until a command needs them.
 
-        It stays valid from then on, as long as a row in `witnesses` is live.
-        """
-        self.witnesses: dict[bytes, int] = {}
-        """The expiry times, by row key, of a few member rows of `kind` that prove that the
-        collection is not empty.
-        """
-        self.latest: tuple[int, bytes] | None = None
-        """The write timestamp and key of the newest member row of `kind`, or None until a command needs them.
-
-        The row may have been removed since.
-        """
-        self.index: MemberIndex | None = None
-        self.cursor: bytes | None = None
-        """The position up to which the index has been loaded, or None if it is complete."""
-        self.loading_ms = 0
-        """When the last slice of the index was loaded."""
-        self.retry_ms = 0
-        """The earliest time for another attempt to load the index, after it proved too large for the cache."""
-        self.charged_bytes = 0
+    The row may have been removed since.
+    """
+    index: MemberIndex | None = None
+    cursor: bytes | None = None
+    """The position up to which the index has been loaded, or None if it is complete."""
+    loading_ms: int = 0
+    """When the last slice of the index was loaded."""
+    retry_ms: int = 0
+    """The earliest time for another attempt to load the index, after it proved too large for the cache."""
+    charged_bytes: int = 0
 
 
 class ViewPool:

@@ -306,7 +306,7 @@ class Coordinator:
             node for group_voters in voters for node in group_voters if self._is_reachable(turn, node)
         }
         vote_counts = [VoteCount(group_voters, participants) for group_voters in voters]
-        attempt = Attempt(batch, task, header, participants, vote_counts, turn.now.mono_s)
+        attempt = Attempt(batch, task, task.full_keys, header, participants, vote_counts, turn.now.mono_s)
         self._attempts[txid] = attempt
         self._queue.acquire(attempt.full_keys)
         for active in batch:

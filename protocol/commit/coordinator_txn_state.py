@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import msgspec
+
 from ..keyspaces.primary_lease_record import LEASE_KEY
 from ..types import FullKey, NodeId
 from .messages import Vote
@@ -71,29 +73,20 @@ class ActiveTask:
         self.held_tries += 1
 
 
-class Attempt:
+class Attempt(msgspec.Struct, eq=False):
     """One attempt to commit one or more client tasks under a single transaction id.
 
     `task` combines the writes of all tasks in `batch` (see batching.py). `participants` are the voters that were
     sent `Prepare`. Each of them must be sent the outcome.
     """
 
-    def __init__(
-        self,
-        batch: list[ActiveTask],
-        task: TxnTask,
-        header: TxnHeader,
-        participants: set[NodeId],
-        vote_counts: list[VoteCount],
-        started_s: float,
-    ) -> None:
-        self.batch = batch
-        self.task = task
-        self.full_keys = task.full_keys
-        self.header = header
-        self.participants = participants
-        self.vote_counts = vote_counts
-        self.started_s = started_s
+    batch: list[ActiveTask]
+    task: TxnTask
+    full_keys: set[FullKey]
+    header: TxnHeader
+    participants: set[NodeId]
+    vote_counts: list[VoteCount]
+    started_s: float
 
     @property
     def outcome(self) -> bool | None:

@@ -22,6 +22,8 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import TYPE_CHECKING
 
+import msgspec
+
 from ..config import Config
 from ..core.turn import Turn
 from ..types import NodeId
@@ -38,23 +40,21 @@ FIRST_RECOVERY_BALLOT = 2
 """The lowest ballot that a recovery may use. Ballot 0 is for the votes, and ballot 1 for the coordinator."""
 
 
-class Proposal:
+class Proposal(msgspec.Struct, eq=False):
     """The progress of one Paxos round for one voter group of a transaction.
 
     `replacements` are the keyspace's current voters that are not in that group.
     """
 
-    def __init__(
-        self, voters: tuple[NodeId, ...], replacements: set[NodeId], step: RequestPromise | Accept
-    ) -> None:
-        self.voters, self.replacements = voters, replacements
-        self.step = step
-        """The request of the current Paxos phase, which is resent to voters that reconnect."""
-        self.promises: dict[NodeId, Promise] = {}
-        self.accepted: set[NodeId] = set()
-        self.prepared: bool | None = None
-        """The proposed value (whether the group is prepared), or None while promises are being collected."""
-        self.chosen: bool | None = None
+    voters: tuple[NodeId, ...]
+    replacements: set[NodeId]
+    step: RequestPromise | Accept
+    """The request of the current Paxos phase, which is resent to voters that reconnect."""
+    promises: dict[NodeId, Promise] = {}
+    accepted: set[NodeId] = set()
+    prepared: bool | None = None
+    """The proposed value (whether the group is prepared), or None while promises are being collected."""
+    chosen: bool | None = None
 
     @property
     def recipients(self) -> list[NodeId]:
@@ -66,19 +66,18 @@ class Proposal:
         return [*self.voters, *sorted(self.replacements)] if self.prepared is None else [*self.voters]
 
 
-class TxnRecovery:
+class TxnRecovery(msgspec.Struct, eq=False):
     """One Paxos round in this node's recovery of a stuck transaction, with a proposal per voter group."""
 
-    def __init__(self, header: TxnHeader, round: int, ballot: int, proposals: list[Proposal]) -> None:
-        self.header = header
-        self.round = round
-        self.ballot = ballot
-        self.proposals = proposals
-        self.is_ballot_safe = False
-        """Whether this node cannot have used `ballot` before a restart.
+    header: TxnHeader
+    round: int
+    ballot: int
+    proposals: list[Proposal]
+    is_ballot_safe: bool = False
+    """Whether this node cannot have used `ballot` before a restart.
 
-        No value is proposed until that is certain.
-        """
+    No value is proposed until that is certain.
+    """
 
     @property
     def outcome(self) -> bool | None:

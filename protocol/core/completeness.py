@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from enum import IntEnum
 
+import msgspec
+
 from ..errors import RequestError
 
 
@@ -27,7 +29,7 @@ class Completeness(IntEnum):
         return self >= Completeness.COPIED
 
 
-class StoreCompleteness:
+class StoreCompleteness(msgspec.Struct, eq=False):
     """What the first sync of a store has proved so far, and which requests must therefore fail.
 
     The store's replica and keyspace index share one instance, which only `FirstSync` updates. The errors are plain
@@ -42,23 +44,20 @@ class StoreCompleteness:
     | has synced, or has restarted alone     | None            | None             | None                  |
     """
 
-    __slots__ = ("best_state", "filling_error", "missed_writes_error", "outdated_error")
+    best_state: Completeness = Completeness.CURRENT
+    """The state of the store unless it is behind or damaged (see antientropy/completeness.py)."""
+    filling_error: RequestError | None = None
+    """Set while any key may not have arrived yet.
 
-    def __init__(self) -> None:
-        self.best_state = Completeness.CURRENT
-        """The state of the store unless it is behind or damaged (see antientropy/completeness.py)."""
-        self.filling_error: RequestError | None = None
-        """Set while any key may not have arrived yet.
+    It is returned instead of an absent key, a listing, or a value that consists of several rows.
+    """
+    outdated_error: RequestError | None = None
+    """Set while the store may have missed the keyspaces and users that other members have added.
 
-        It is returned instead of an absent key, a listing, or a value that consists of several rows.
-        """
-        self.outdated_error: RequestError | None = None
-        """Set while the store may have missed the keyspaces and users that other members have added.
+    It is returned for a request that depends on them, such as a write to an unknown keyspace.
+    """
+    missed_writes_error: RequestError | None = None
+    """Set while the store has yet to fetch the writes that it missed.
 
-        It is returned for a request that depends on them, such as a write to an unknown keyspace.
-        """
-        self.missed_writes_error: RequestError | None = None
-        """Set while the store has yet to fetch the writes that it missed.
-
-        It is returned for a request whose effect a missed write could make wrong: an increment, or a first write.
-        """
+    It is returned for a request whose effect a missed write could make wrong: an increment, or a first write.
+    """

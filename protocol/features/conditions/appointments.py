@@ -12,6 +12,8 @@ from __future__ import annotations
 from collections.abc import Callable
 from math import inf
 
+import msgspec
+
 from ...core.turn import Turn
 from ...keyspaces.voter_identity import VoterId
 from ...membership.table import Member
@@ -26,14 +28,13 @@ PASSED_OVER_S = 2.0
 """How long a member that has not answered a probe is considered for no role."""
 
 
-class Probe:
+class Probe(msgspec.Struct, eq=False):
     """A view that takes effect once the members in `awaited` have answered the `ConfirmView` with this number."""
 
-    def __init__(self, view: View, number: int, awaited: set[NodeId], until_s: float) -> None:
-        self.view = view
-        self.number = number
-        self.awaited = awaited
-        self.until_s = until_s
+    view: View
+    number: int
+    awaited: set[NodeId]
+    until_s: float
 
 
 class Appointments:

@@ -6,6 +6,8 @@ well. A node whose replica is too stale does not respond, so the request is repe
 
 from __future__ import annotations
 
+import msgspec
+
 from ...commit.interfaces import CommittedStore, Timers, UnreadableEntry
 from ...commit.request_types import BoundedSnapshot, VersionedValue, reply
 from ...core.turn import Turn
@@ -26,14 +28,13 @@ FANOUT_MAX = 8
 """The maximum number of peers, besides the primary, to which one attempt of a read is sent."""
 
 
-class PendingBoundedRead:
+class PendingBoundedRead(msgspec.Struct, eq=False):
     """A bounded-staleness read that is waiting for a response from a sufficiently fresh replica."""
 
-    def __init__(self, ref: object, full_key: FullKey, max_lag_ms: int, deadline_s: float) -> None:
-        self.ref = ref
-        self.full_key = full_key
-        self.max_lag_ms = max_lag_ms
-        self.deadline_s = deadline_s
+    ref: object
+    full_key: FullKey
+    max_lag_ms: int
+    deadline_s: float
 
 
 class BoundedReads:

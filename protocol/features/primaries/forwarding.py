@@ -68,20 +68,19 @@ PRIMARY_TIMED_OUT = RequestError(
 )
 
 
-class RoutedWrite:
+class RoutedWrite(msgspec.Struct, eq=False):
     """A transaction that only a primary may execute, and its routing state.
 
     `assigned_to` is the node that is executing it, or None while it waits for a primary. `is_from_peer` means that
     another node forwarded it. `is_in_doubt` means that it was sent to a node that never reported a result.
     """
 
-    def __init__(self, write_id: int, task: TxnTask, deadline_s: float, is_from_peer: bool) -> None:
-        self.write_id = write_id
-        self.task = task
-        self.deadline_s = deadline_s
-        self.is_from_peer = is_from_peer
-        self.assigned_to: NodeId | None = None
-        self.is_in_doubt = False
+    write_id: int
+    task: TxnTask
+    deadline_s: float
+    is_from_peer: bool
+    assigned_to: NodeId | None = None
+    is_in_doubt: bool = False
 
     @property
     def transfers_lease(self) -> bool:
