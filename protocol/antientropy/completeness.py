@@ -38,6 +38,8 @@ WAKING_REASON = "its machine was suspended, and it has not yet compared with ano
 class CompletenessTracker(Component):
     """Holds the `Completeness` of one store. `links` are its links to the peers that it can sync from."""
 
+    deadline_s = inf
+
     def __init__(
         self,
         config: Config,
@@ -73,7 +75,6 @@ class CompletenessTracker(Component):
         self._sample: dict[Origin, int] = {}
         self._sampled_s = self._check_lost_at_s = 0.0
         self._is_lagging = False
-        self._deadline_s = inf
 
     @property
     def state(self) -> Completeness:
@@ -144,10 +145,6 @@ class CompletenessTracker(Component):
         self._has_slept = not self._cluster.is_only_holder()
         self._sync.discard_comparisons()
 
-    @property
-    def deadline_s(self) -> float:
-        return self._deadline_s
-
     def on_link_up(self, turn: Turn, link: PeerLink) -> None:
         has_synced = self._first_sync.has_synced_this_run and not self._has_slept
         if not has_synced or turn.now.mono_s < self._started_s + self._behind_s:
@@ -205,7 +202,7 @@ class CompletenessTracker(Component):
             alone_at_s if self._is_starting else inf,
             self._sampled_s + self._behind_s if self._sample else inf,
         )
-        self._deadline_s = min((deadline_s for deadline_s in due_s if deadline_s > now_s), default=inf)
+        self.deadline_s = min((deadline_s for deadline_s in due_s if deadline_s > now_s), default=inf)
 
     def _has_compared(self, *, is_late: bool) -> bool:
         """Return whether the store has synced with a peer since it started, or has found none to sync with."""

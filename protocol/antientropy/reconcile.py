@@ -98,6 +98,8 @@ class Reconciliation(msgspec.Struct):
 class Reconciler(Component, MergeObserver):
     """Applies a peer's manifest, removing local entries whose deletion this node has missed."""
 
+    deadline_s = inf
+
     def __init__(
         self,
         replica: Replica,
@@ -118,11 +120,6 @@ class Reconciler(Component, MergeObserver):
         replica.observers.add(self._older_writes)
         self._active: Reconciliation | None = None
         self._awaited_commit = AwaitedCommit()
-        self._due_s = inf
-
-    @property
-    def deadline_s(self) -> float:
-        return self._due_s
 
     @property
     def is_active(self) -> bool:
@@ -211,18 +208,18 @@ class Reconciler(Component, MergeObserver):
 
     def on_durable(self, turn: Turn, commit_number: CommitNumber) -> None:
         if self._awaited_commit.finish(commit_number):
-            self._due_s = turn.now.mono_s
+            self.deadline_s = turn.now.mono_s
             self.tick(turn)
 
     def on_commit_failed(self, turn: Turn, error: RequestError) -> None:
         self._active = None
         self._awaited_commit.cancel()
-        self._due_s = inf
+        self.deadline_s = inf
         self._replica.reject_batches_within({})
 
     def tick(self, turn: Turn) -> None:
         state = self._active
-        if state is None or turn.now.mono_s < self._due_s:
+        if state is None or turn.now.mono_s < self.deadline_s:
             return
         if not state.unlisted:
             self._find_unlisted(state)
@@ -244,7 +241,7 @@ class Reconciler(Component, MergeObserver):
             self._awaited_commit.wait_for(in_flight[-1].number)
         else:
             self._awaited_commit.cancel()
-        self._due_s = inf if in_flight else turn.now.mono_s + 0.001
+        self.deadline_s = inf if in_flight else turn.now.mono_s + 0.001
 
     def _find_unlisted(self, state: Reconciliation) -> None:
         budget = MANIFEST_CHUNK_MAX
@@ -316,9 +313,9 @@ class Reconciler(Component, MergeObserver):
     def _finish(self, turn: Turn, state: Reconciliation) -> None:
         stale_refreshes = list(self._refreshes_of_deleted(state))
         if stale_refreshes and not self._write_gate.try_open(turn):
-            self._due_s = turn.now.mono_s + WRITABLE_POLL_S
+            self.deadline_s = turn.now.mono_s + WRITABLE_POLL_S
             return
-        self._active, self._due_s = None, inf
+        self._active, self.deadline_s = None, inf
         self._replica.reject_batches_within({})
         self._replica.observers.discard(self)
         self._refresh_dots, self._refresh_count = {}, 0

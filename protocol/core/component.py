@@ -41,7 +41,7 @@ class Component:
 
     @property
     def deadline_s(self) -> float:
-        """The monotonic time by which `tick` must be called."""
+        """The monotonic time by which `tick` must be called. A subclass may replace this with a plain attribute."""
         return inf
 
     def tick(self, turn: Turn) -> None:

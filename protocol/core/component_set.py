@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Sequence
 from inspect import getattr_static
+from operator import attrgetter
 from types import MethodType
 from typing import TypeVarTuple
 
@@ -73,9 +74,9 @@ def _deadline_getters(components: Iterable[Component]) -> tuple[Callable[[], flo
 
     All deadlines are read after every turn, and these calls are faster than reading a property of many classes.
     """
-    properties = [(component, getattr_static(component, "deadline_s")) for component in components]
+    overrides = [(component, getattr_static(component, "deadline_s")) for component in components]
     return tuple(
-        MethodType(descriptor.fget, component)
-        for component, descriptor in properties
-        if descriptor is not Component.deadline_s
+        MethodType(override.fget if isinstance(override, property) else attrgetter("deadline_s"), component)
+        for component, override in overrides
+        if override is not Component.deadline_s
     )

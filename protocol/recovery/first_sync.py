@@ -118,7 +118,7 @@ class FirstSync(Component):
 
         It is in the past once the sync is complete, or if no peer is connected.
         """
-        self._has_synced_this_run = False
+        self.has_synced_this_run = False
         self.is_informed = False
         """Whether a sync of this run has brought the system keyspace, which is all that a full disk may get."""
         self._informing_commit = AwaitedCommit()
@@ -135,10 +135,6 @@ class FirstSync(Component):
     def is_pending(self) -> bool:
         """Whether this node must still complete a first sync, however long that takes."""
         return self._cause is not FirstSyncCause.COMPLETE
-
-    @property
-    def has_synced_this_run(self) -> bool:
-        return self._has_synced_this_run
 
     @property
     def is_new_replica(self) -> bool:
@@ -178,7 +174,7 @@ class FirstSync(Component):
         `has_deferred` means that entries were skipped, which may arrive in another session. Such a
         session is therefore accepted only after `wait_until_s`. Return whether this call has accepted one.
         """
-        if self._has_synced_this_run or self._awaited_commit.is_pending:
+        if self.has_synced_this_run or self._awaited_commit.is_pending:
             return False
         if has_deferred and self.is_new_replica:
             return False
@@ -223,7 +219,7 @@ class FirstSync(Component):
         return None
 
     def on_link_up(self, turn: Turn, link: PeerLink) -> None:
-        if not self._links and not self._has_synced_this_run:
+        if not self._links and not self.has_synced_this_run:
             self.wait_until_s = turn.now.mono_s + self._config.first_sync_s
         self._links.add(link.id)
         self._update_completeness()
@@ -271,7 +267,7 @@ class FirstSync(Component):
         self.wait_until_s = turn.now.mono_s
         self._cause = FirstSyncCause.COMPLETE
         self._awaited_commit.cancel()
-        self._has_synced_this_run = self.is_informed = True
+        self.has_synced_this_run = self.is_informed = True
         self._update_completeness()
 
     def _update_completeness(self) -> None:
@@ -284,7 +280,7 @@ class FirstSync(Component):
         completeness.best_state = _COMPLETENESS[self._cause]
         completeness.filling_error = None if is_copy else pending
         completeness.outdated_error = pending or (JUST_STARTED if is_early else None)
-        has_missed = self._omitting_links or (self._links and not self._has_synced_this_run)
+        has_missed = self._omitting_links or (self._links and not self.has_synced_this_run)
         completeness.missed_writes_error = completeness.outdated_error or (
             MISSED_VALUES if has_missed else None
         )

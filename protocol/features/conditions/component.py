@@ -52,6 +52,8 @@ class Conditions(Component):
     Handlers only record what has happened. `end_turn` then takes the steps that have become possible.
     """
 
+    deadline_s = inf
+
     def __init__(
         self, root: StoreComponents, membership: Membership, roster: Roster, sharding: Sharding
     ) -> None:
@@ -88,7 +90,6 @@ class Conditions(Component):
         self._has_stopped = False
         self._linked_view: View | None = None
         self._takes_part = not root.config.is_leaf and is_upgraded(membership.record)
-        self._recheck_s = inf
 
     # For the shell
 
@@ -198,10 +199,6 @@ class Conditions(Component):
             MemberRecord: lambda turn, *_: self.tick(turn),
         }
 
-    @property
-    def deadline_s(self) -> float:
-        return self._recheck_s
-
     def tick(self, turn: Turn) -> None:
         self._must_review = self._has_work = self._takes_part
 
@@ -243,7 +240,7 @@ class Conditions(Component):
         self._has_work = False
         router, server = self._router, self._server
         is_waiting = router.count or server.held or self._appointments.is_resigning
-        self._recheck_s = min(
+        self.deadline_s = min(
             turn.now.mono_s + RETRY_S if is_waiting else inf,
             self._confirmations.deadline_s,
             self._takeover.deadline_s,

@@ -57,11 +57,12 @@ def resend_delay_s(size_bytes: int, sent_count: int) -> float:
 class Courier(Component):
     """Sends messages to single members, including this node, and passes received ones to `receivers`."""
 
+    deadline_s = inf
+
     def __init__(self, me: NodeId, cluster: ClusterView) -> None:
         self._me, self._cluster = me, cluster
         self._links: dict[NodeId, LinkId] = {}
         self._held: list[tuple[NodeId, Payload]] = []
-        self._release_s = inf
         self.receivers: dict[type[Payload], Callable[[Turn, NodeId, Any], None]] = {}
         """The handler of each type of message. It gets the sender's id."""
 
@@ -70,15 +71,11 @@ class Courier(Component):
         on_links += (LeafOffer, LeafPermit, LeafResponse)
         return {**dict.fromkeys(on_links, by_peer(self.receive)), RelayedBid: self._on_relayed}
 
-    @property
-    def deadline_s(self) -> float:
-        return self._release_s
-
     def tick(self, turn: Turn) -> None:
-        if turn.now.mono_s >= self._release_s:
+        if turn.now.mono_s >= self.deadline_s:
             held = self._held
             self._held = []
-            self._release_s = inf
+            self.deadline_s = inf
             for node, message in held:
                 self.receivers[type(message)](turn, node, message)
 
@@ -128,7 +125,7 @@ class Courier(Component):
             self.receivers[type(message)](turn, node, message)
         elif len(self._held) < REQUESTS_INCOMING_MAX:
             self._held.append((node, message))
-            self._release_s = min(self._release_s, release_s)
+            self.deadline_s = min(self.deadline_s, release_s)
 
     def _on_relayed(self, turn: Turn, _: PeerLink, envelope: UnverifiedEnvelope, relayed: RelayedBid) -> None:
         message = relayed.permit_request or relayed.permit or relayed.answer

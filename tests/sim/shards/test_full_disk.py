@@ -164,7 +164,7 @@ def system_keyspace_suffices(patch):
     """A node that has the keyspaces and users of its peers counts as caught up."""
 
     def on_fetched(original, self):
-        self._has_synced_this_run = True
+        self.has_synced_this_run = True
         original(self)
 
     wrap(patch, FirstSync, "on_system_keyspace_fetched", on_fetched)
