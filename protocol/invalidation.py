@@ -17,7 +17,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Mapping
-from typing import TYPE_CHECKING, Annotated
+from typing import Annotated
 
 import msgspec
 
@@ -29,16 +29,14 @@ from .core.turn import Turn
 from .errors import RequestError
 from .inputs import Input
 from .limits import KEY_BYTES_MAX
+from .links.peer import PeerLink
 from .membership.cluster_view import ClusterView
+from .membership.record import Heartbeat
 from .membership.write_behind import DirtySet
 from .replica.store import Store
 from .types import Payload
+from .wire.envelope import UnverifiedEnvelope
 from .wire.registry import MessageRoute, MessageStream
-
-if TYPE_CHECKING:
-    from .links.peer import PeerLink
-    from .membership.record import Heartbeat
-    from .wire.envelope import UnverifiedEnvelope
 
 
 class Invalidate(Input, frozen=True, gc=False):

@@ -12,7 +12,6 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from math import inf
-from typing import TYPE_CHECKING
 
 from ..config import Config
 from ..core.completeness import Completeness
@@ -20,6 +19,7 @@ from ..core.component import Component
 from ..core.disk import DiskView
 from ..core.effects import Synced
 from ..core.turn import Turn
+from ..links.peer import PeerLink
 from ..membership.cluster_view import ClusterView
 from ..recovery.first_sync import FirstSync
 from ..replica.replica import Replica
@@ -27,9 +27,6 @@ from ..replica.store import Origin, Store
 from ..types import FullKey, LinkId, NodeId
 from .divergence import DivergenceDetector
 from .receiver import SyncReceiver
-
-if TYPE_CHECKING:
-    from ..links.peer import PeerLink
 
 LOST_KEYS_CHECK_S = 1.0
 WAKING_REASON = "its machine was suspended, and it has not yet compared with another member"

@@ -10,7 +10,7 @@ an *early* batch is kept until the gap has closed. If it were discarded, it woul
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Mapping
-from typing import TYPE_CHECKING, NamedTuple
+from typing import NamedTuple
 
 from ..config import Config
 from ..core.component import Component, MessageHandler
@@ -20,6 +20,7 @@ from ..core.turn import Turn
 from ..errors import CloseReason, ProtocolViolation, RequestError
 from ..keyspaces.definitions import SYSTEM_KEYSPACE
 from ..limits import EARLY_BATCHES_BYTES_MAX, HEARTBEAT_HEADS_MAX
+from ..links.peer import PeerLink
 from ..membership.cluster_view import ClusterView
 from ..replica.companions import Companions
 from ..replica.entry import row_bytes
@@ -27,14 +28,11 @@ from ..replica.messages import Batch, DurableAck
 from ..replica.replica import Replica
 from ..replica.store import Origin
 from ..types import CommitNumber, NodeId, Payload
+from ..wire.envelope import UnverifiedEnvelope
 from ..wire.fields import Head
 from .full_disk import batch_fits
 from .half_syncs import Withholding
 from .receiver import SyncReceiver
-
-if TYPE_CHECKING:
-    from ..links.peer import PeerLink
-    from ..wire.envelope import UnverifiedEnvelope
 
 
 class EarlyBatch(NamedTuple):

@@ -6,11 +6,10 @@ running_pulls.py decides which sessions may run side by side.
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
-
 from ..config import Config
 from ..core.durability_queue import AwaitedCommit
 from ..core.turn import Turn
+from ..links.peer import PeerLink
 from ..replica.replica import Replica
 from ..types import node_text
 from .chunk_timeouts import ChunkTimeouts
@@ -25,9 +24,6 @@ from .pull_session import (
 from .reconcile import Reconciler
 from .running_pulls import RunningPulls
 from .snapshot.transfer import SnapshotReceiver
-
-if TYPE_CHECKING:
-    from ..links.peer import PeerLink
 
 
 class SessionScheduler:

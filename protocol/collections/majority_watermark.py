@@ -8,7 +8,6 @@ towards the cluster size, because they may be serving clients on the other side 
 from __future__ import annotations
 
 from math import inf
-from typing import TYPE_CHECKING
 
 from ..antientropy.receiver import SyncReceiver
 from ..clock import ClusterTime
@@ -16,15 +15,13 @@ from ..clock_ranks import split_rank
 from ..core.component import Component
 from ..core.turn import Turn
 from ..limits import TOMBSTONE_AGE_S
+from ..links.peer import PeerLink
 from ..membership.cluster_view import ClusterView
+from ..membership.record import Heartbeat
 from ..replica.replica import Replica
 from ..replica.store import Origin
 from ..types import Instant, NodeId
 from .format_upgrade import FormatGate
-
-if TYPE_CHECKING:
-    from ..links.peer import PeerLink
-    from ..membership.record import Heartbeat
 
 SAMPLES_PER_AGE = 60
 """How many times a peer's version vector is sampled per tombstone retention period: every 10 s by default."""

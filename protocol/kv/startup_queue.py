@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Mapping
 from functools import partial
-from typing import TYPE_CHECKING, Protocol
+from typing import Protocol
 
 from ..core.component import Component, InputHandler
 from ..core.disk import DiskView
@@ -43,6 +43,8 @@ from ..inputs import (
 )
 from ..keyspaces.index import Keyspaces
 from ..limits import WRITES_WAITING_MAX
+from ..links.peer import PeerLink
+from ..membership.record import Heartbeat
 from ..outcomes import Done
 from ..recovery.first_sync import FirstSync
 from ..recovery.write_gate import WriteGate
@@ -50,10 +52,6 @@ from ..replica.replica import Replica
 from ..types import Instant
 from .history.inputs import EraseHistory
 from .write_validation import DISK_FULL
-
-if TYPE_CHECKING:
-    from ..links.peer import PeerLink
-    from ..membership.record import Heartbeat
 
 
 class GatedRequest(Protocol):

@@ -14,7 +14,6 @@ from __future__ import annotations
 
 from enum import Enum
 from math import inf
-from typing import TYPE_CHECKING
 
 from ..config import Config
 from ..core.completeness import Completeness
@@ -23,12 +22,10 @@ from ..core.durability_queue import AwaitedCommit
 from ..core.rows import MetaRow
 from ..core.turn import Turn
 from ..errors import RequestError
+from ..links.peer import PeerLink
 from ..replica.replica import Replica
 from ..replica.store import Store
 from ..types import CommitNumber, LinkId
-
-if TYPE_CHECKING:
-    from ..links.peer import PeerLink
 
 FIRST_SYNC_META_KEY = "first_sync"
 COMPARED_META_KEY = "compared"

@@ -10,13 +10,15 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping
 from math import inf
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from ...core.component import Component, MessageHandler, by_peer
 from ...core.turn import Turn
 from ...limits import REQUESTS_INCOMING_MAX
+from ...links.peer import PeerLink
 from ...membership.cluster_view import ClusterView
 from ...types import LinkId, NodeId, Payload
+from ...wire.envelope import UnverifiedEnvelope
 from .messages import (
     Answer,
     LeafOffer,
@@ -28,10 +30,6 @@ from .messages import (
     RelayedBid,
     RequestOffer,
 )
-
-if TYPE_CHECKING:
-    from ...links.peer import PeerLink
-    from ...wire.envelope import UnverifiedEnvelope
 
 RESEND_S = 5.0
 """The delay before an unanswered message is first repeated.

@@ -12,7 +12,6 @@ cause none, because they are of no use once their publisher has stopped.
 from __future__ import annotations
 
 from math import inf
-from typing import TYPE_CHECKING
 
 import msgspec
 from msgspec.structs import replace
@@ -20,13 +19,11 @@ from msgspec.structs import replace
 from ...core.rows import MetaRow
 from ...core.stored_state import StoredState
 from ...core.turn import Turn
+from ...membership.membership import Membership
 from ...replica.store import Store
 from ...types import Instant
 from .reorder import ReorderBuffer
 from .replay_buffer import RUNS_PER_AUTHOR, StreamId
-
-if TYPE_CHECKING:
-    from ...membership.membership import Membership
 
 PUBLISHED_META_KEY = "events.published"
 STORE_INTERVAL_S = 10.0

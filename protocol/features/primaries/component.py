@@ -7,7 +7,6 @@ routes writes to it, polling.py decides when it is polled, and staleness.py boun
 from __future__ import annotations
 
 from collections.abc import Mapping
-from typing import TYPE_CHECKING
 
 import msgspec
 
@@ -25,6 +24,7 @@ from ...keyspaces.policies import PRIMARY
 from ...keyspaces.primary_lease_record import PrimaryLease
 from ...kv.keyspace_admin import find_members
 from ...kv.write_validation import check_item
+from ...links.peer import PeerLink
 from ...membership.membership import Membership
 from ...membership.table import MemberState
 from ...outcomes import Done
@@ -51,9 +51,6 @@ from .messages import (
 from .polling import PrimaryPoller
 from .staleness import Staleness
 from .unicast import Unicast
-
-if TYPE_CHECKING:
-    from ...links.peer import PeerLink
 
 
 class Primaries(Component):
