@@ -24,14 +24,20 @@ from typing import TYPE_CHECKING
 
 from ..config import Config
 from ..core.turn import Turn
-from ..errors import Outcome, RequestError
+from ..errors import Outcome
 from ..hybrid_clock import HybridClock
 from ..limits import TXN_TASKS_MAX
 from ..request_digests import REUSED_ID
 from ..types import FullKey, NodeId
 from .batching import is_batchable, merge_tasks, overwrite_bases, split_into_batches, timestamp_offsets
 from .coordinator_txn_state import ActiveTask, Attempt, VoteCount, build_ops
-from .failures import EARLIER_ATTEMPT_IN_DOUBT, KEYS_LOCKED, clock_skew_error, no_majority_error
+from .failures import (
+    EARLIER_ATTEMPT_IN_DOUBT,
+    KEYS_LOCKED,
+    TOO_MANY_TRANSACTIONS,
+    clock_skew_error,
+    no_majority_error,
+)
 from .hold_budget import HoldBudget
 from .interfaces import CommittedStore, Timers, UnreadableEntry, VoterConfig
 from .key_queue import KeyQueue
@@ -143,13 +149,7 @@ class Coordinator:
 
     def begin(self, turn: Turn, task: TxnTask) -> None:
         if len(self._active) >= TXN_TASKS_MAX:
-            reply(
-                turn,
-                task.ref,
-                RequestError(
-                    "overloaded", "too many transactions are in progress on this node", retryable=True
-                ),
-            )
+            reply(turn, task.ref, TOO_MANY_TRANSACTIONS)
             return
         active = ActiveTask(task, turn.now.mono_s + task.timeout_s)
         self._active[active] = None

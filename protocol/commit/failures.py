@@ -10,6 +10,9 @@ EARLIER_ATTEMPT_IN_DOUBT = RequestError(
     "send the request again with the same request_id",
     retryable=True,
 )
+TOO_MANY_TRANSACTIONS = RequestError(
+    "overloaded", "too many transactions are in progress on this node", retryable=True
+)
 KEYS_LOCKED = RequestError(
     "timeout", "timed out waiting for keys that other transactions had locked", "try again", retryable=True
 )

@@ -97,18 +97,17 @@ SNAPSHOT_UNSTABLE = RequestError(
 )
 
 
-class GroupRead:
+class GroupRead(msgspec.Struct, eq=False):
     """The part of a quorum read that goes to one voter group, and the responses received so far."""
 
-    def __init__(self, read: ReadRequest, voters: tuple[NodeId, ...], pending: PendingQuorumRead) -> None:
-        self.request = read
-        self.voters = voters
-        self.parent = pending
-        self.responses: dict[NodeId, ReadResponse] = {}
-        self.earlier: dict[NodeId, ReadResponse] = {}
-        """The responses of witnesses that had arrived before this request was sent."""
-        self.is_disputed = False
-        """Whether a majority has responded, and the read waits for the other voters because of a disputed key."""
+    request: ReadRequest
+    voters: tuple[NodeId, ...]
+    parent: PendingQuorumRead
+    responses: dict[NodeId, ReadResponse] = {}
+    earlier: dict[NodeId, ReadResponse] = {}
+    """The responses of witnesses that had arrived before this request was sent."""
+    is_disputed: bool = False
+    """Whether a majority has responded, and the read waits for the other voters because of a disputed key."""
 
     def newest(self, index: int) -> tuple[VersionedValue, bool]:
         """Return the version of the key at `index` that the responses show, and whether it is still disputed."""
@@ -126,24 +125,21 @@ class GroupRead:
         return VersionedValue(timestamp, None), bool(holders)
 
 
-class PendingQuorumRead:
+class PendingQuorumRead(msgspec.Struct, eq=False):
     """A quorum read in progress, which may span several voter groups.
 
     `open` holds the ids of its incomplete `GroupRead`s, and `values` the results so far.
     """
 
-    def __init__(
-        self, deadline_s: float, request_id: bytes | None, on_done: ReadCallback, bytes_max: float
-    ) -> None:
-        self.deadline_s = deadline_s
-        self.request_id = request_id
-        self.on_done = on_done
-        self.bytes_left = bytes_max
-        self.has_duplicate = False
-        self.outstanding: set[int] = set()
-        self.values: dict[FullKey, VersionedValue] = {}
-        self.checks: dict[FullKey, list[KeyCheck]] = {}
-        self.passed_timestamps: dict[FullKey, int] = {}
+    deadline_s: float
+    request_id: bytes | None
+    on_done: ReadCallback
+    bytes_left: float
+    has_duplicate: bool = False
+    outstanding: set[int] = set()
+    values: dict[FullKey, VersionedValue] = {}
+    checks: dict[FullKey, list[KeyCheck]] = {}
+    passed_timestamps: dict[FullKey, int] = {}
 
     def add(self, full_key: FullKey, versioned: VersionedValue) -> None:
         size = len(versioned.value or b"")
@@ -178,8 +174,8 @@ class QuorumReader:
         self._voter_config = voter_config
         self._outbox = outbox
         self._timers = timers
-        self._committed_store, self._rng = committed_store, rng
-        self._last_read_id = self._rng.getrandbits(62)
+        self._committed_store = committed_store
+        self._last_read_id = rng.getrandbits(62)
         """The id of the most recent read request.
 
         It starts at a random value, because voters may still respond to requests from before a restart.

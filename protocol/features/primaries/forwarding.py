@@ -13,6 +13,7 @@ from hashlib import blake2b
 
 import msgspec
 
+from ...commit.failures import TOO_MANY_TRANSACTIONS
 from ...commit.interfaces import Timers, UnreadableEntry
 from ...commit.reads.quorum_read import QuorumResult
 from ...commit.request_handlers import Transactions
@@ -154,13 +155,7 @@ class WriteRouter:
         node is the primary.
         """
         if len(self._pending) >= TXN_TASKS_MAX:
-            reply(
-                turn,
-                task.ref,
-                RequestError(
-                    "overloaded", "too many transactions are in progress on this node", retryable=True
-                ),
-            )
+            reply(turn, task.ref, TOO_MANY_TRANSACTIONS)
             return
         self._last_write_id += 1
         routed = RoutedWrite(self._last_write_id, task, turn.now.mono_s + task.timeout_s, is_from_peer)
