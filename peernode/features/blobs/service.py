@@ -25,7 +25,7 @@ from ...store.reader import StoreReader
 from .auditor import Auditor
 from .chunk_holds import HOLD_ALL
 from .collector import Collector
-from .context import BlobContext, BlobOwner, LinkSource
+from .context import BlobContext, LinkSource
 from .disk import parse_list
 from .fetcher import Fetcher
 from .handoff import Handoff
@@ -53,7 +53,7 @@ That includes every upload of a leaf, which is committed with a row of the syste
 class BlobService:
     """Keeps the catalog in step with the database, and serves reads. Methods raise `BlobError`."""
 
-    def __init__(self, owner: BlobOwner, bulk: BulkTransport, reader: StoreReader) -> None:
+    def __init__(self, owner: Runtime, bulk: BulkTransport, reader: StoreReader) -> None:
         self.context = context = BlobContext(owner, bulk)
         self._reader = reader
         self._catalog = context.catalog
