@@ -70,13 +70,13 @@ def _broadcast(
 
 
 def _deadline_getters(components: Iterable[Component]) -> tuple[Callable[[], float], ...]:
-    """Return the bound getter of `deadline_s` for each component that overrides it.
+    """Return the bound getter of `deadline_s` for each component that overrides it, as a property or an attribute.
 
     All deadlines are read after every turn, and these calls are faster than reading a property of many classes.
     """
     overrides = [(component, getattr_static(component, "deadline_s")) for component in components]
     return tuple(
-        MethodType(override.fget if isinstance(override, property) else attrgetter("deadline_s"), component)
+        MethodType(getattr(override, "fget", attrgetter("deadline_s")), component)
         for component, override in overrides
         if override is not Component.deadline_s
     )
