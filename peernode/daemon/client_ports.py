@@ -128,10 +128,7 @@ def advertised_redis_address(listener: Listener, advertise: str | None) -> str:
     """
     host, port = listener.address
     if advertise is not None:
-        try:
-            host, port = split_address(advertise, port, host)
-        except ValueError as error:
-            raise StartError(f"--redis-cluster-advertise: {error}", code=2) from None
+        host, port = split_option("--redis-cluster-advertise", advertise, port, host)
         if port == 0 or len(host) > ADDRESS_CHARS_MAX - 2:
             raise StartError(
                 f"cannot advertise {advertise}: Redis clients cannot connect to that address",
@@ -180,10 +177,7 @@ def open_dns(options: RunOptions) -> dns.DnsConfig | None:
             raise StartError("--dns is missing, but --dns-domain was given", "add --dns to serve DNS", code=2)
         return None
     domain = dns_domain(options)
-    try:
-        host, port = split_address(options.dns, dns.DEFAULT_PORT)
-    except ValueError as error:
-        raise StartError(f"--dns: {error}", code=2) from None
+    host, port = split_option("--dns", options.dns, dns.DEFAULT_PORT)
     with ExitStack() as opened:
         try:
             listener = opened.enter_context(open_client_listener(host, port, warn_of_absent_address))
@@ -221,10 +215,7 @@ def open_port(
     port: PortOptions, address: str, secret_file: Path | None, options: RunOptions
 ) -> tuple[Listener, bytes | None]:
     """Return a listener and the secret with which its clients must authenticate. Raises `StartError`."""
-    try:
-        host, number = split_address(address, port.default)
-    except ValueError as error:
-        raise StartError(f"{port.option}: {error}", code=2) from None
+    host, number = split_option(port.option, address, port.default)
     secret, file_option = None, port.secret_option
     if secret_file is not None:
         with caused_by_option(file_option.removeprefix("--").replace("-", "_")):
@@ -295,3 +286,11 @@ def read_password(path: Path, option: str = "--redis-password-file") -> bytes:
             f"hint: the password in {path} begins or ends with whitespace, which clients must send too"
         )
     return password
+
+
+def split_option(option: str, address: str, port: int, host: str = "127.0.0.1") -> tuple[str, int]:
+    """Parse the address given with `option`. `port` and `host` are the defaults. Raises `StartError`."""
+    try:
+        return split_address(address, port, host)
+    except ValueError as error:
+        raise StartError(f"{option}: {error}", code=2) from None

@@ -59,18 +59,6 @@ class StoreChanges:
 class Changes:
     """The changes to all stores of a node. `blocks` are inserted first, and `purges` are performed last."""
 
-    __slots__ = (
-        "blocks",
-        "deleted_count",
-        "erases",
-        "may_expire",
-        "only_removes",
-        "purges",
-        "row_count",
-        "size",
-        "stores",
-    )
-
     def __init__(self, stages: Iterable[Stage] = ()) -> None:
         self.stores: defaultdict[int, StoreChanges] = defaultdict(StoreChanges)
         self.blocks: list[RowBlock] = []

@@ -13,7 +13,7 @@ from functools import partial
 import msgspec
 
 from peernode.protocol.config import ConditionMode
-from peernode.protocol.errors import DECODE_ERRORS, RequestError
+from peernode.protocol.errors import RequestError, try_decode
 from peernode.protocol.features.conditions.inputs import DecideHere
 from peernode.protocol.wire.fields import Head
 
@@ -232,9 +232,7 @@ class DeciderClient:
         ]
 
     def _finish_watch(self, keys: list[bytes], replies: list[bytes]) -> list[bytes]:
-        try:
-            versions = msgspec.msgpack.decode(replies[0], type=list[bytes])
-        except DECODE_ERRORS:
+        if (versions := try_decode(replies[0], list[bytes])) is None:
             return replies  # an error reply
         self._session.watched |= {
             (self._session.database, key): version for key, version in zip(keys, versions, strict=False)
