@@ -12,7 +12,6 @@ from __future__ import annotations
 
 import msgspec
 
-from ..antientropy.write_readiness import Readiness
 from ..clock import timestamp_ms
 from ..core.rows import Entry
 from ..core.turn import Turn
@@ -32,26 +31,10 @@ EXPIRY_BYTES = 6
 class ClientTickets:
     """Reads and writes the replicated tickets of remote clients."""
 
-    def __init__(
-        self,
-        replica: Replica,
-        store: Store,
-        revocations: Revocations,
-        readiness: Readiness,
-    ) -> None:
+    def __init__(self, replica: Replica, store: Store, revocations: Revocations) -> None:
         self._replica = replica
         self._store = store
         self._revocations = revocations
-        self._readiness = readiness
-
-    def may_write(self, turn: Turn) -> bool:
-        return self._readiness.may_write(turn)
-
-    def is_caught_up(self, turn: Turn) -> bool:
-        return self._readiness.is_caught_up(turn)
-
-    def has_fetched_all(self, turn: Turn) -> bool:
-        return self._readiness.has_fetched_all(turn)
 
     def find(self, ticket_id: bytes) -> ClientTicketRow | None:
         """Return a ticket without its recorded uses, or None if it is missing or its issuer was revoked."""

@@ -11,6 +11,7 @@ from hashlib import sha256
 
 import msgspec
 
+from ..antientropy.write_readiness import Readiness
 from ..clock import ClusterTime
 from ..core.component import Component, InputHandler
 from ..core.rows import Entry, RecordRow
@@ -101,6 +102,7 @@ class Invitations(Component):
         client_tickets: ClientTickets,
         *,
         time: ClusterTime,
+        readiness: Readiness,
         node_tickets: NodeTickets,
         user_tickets: UserTickets,
         lifetimes: CredentialLifetimes,
@@ -113,6 +115,7 @@ class Invitations(Component):
         self._load_records = load_records
         self._revocations = revocations
         self._cluster = cluster
+        self._readiness = readiness
         self.rows = self._load()
 
     def input_handlers(self) -> Mapping[type, InputHandler]:
@@ -202,7 +205,7 @@ class Invitations(Component):
             turn.reply_after_commit(
                 command.ref, RequestError("not_found", "no such ticket is known to this member", hint)
             )
-        elif (is_shared or has_clients) and not self._client_tickets.may_write(turn):
+        elif (is_shared or has_clients) and not self._readiness.may_write(turn):
             turn.reply_after_commit(command.ref, NOT_READY)
         else:
             self._reply(turn, command.ref, Done(), self.drop(turn, ticket_id))
@@ -234,16 +237,16 @@ class Invitations(Component):
         """Delete a ticket locally, and its replicated copy too if this node can write. Return any tombstone."""
         row = self.rows.get(ticket_id) or self._client_tickets.find(ticket_id)
         if isinstance(row, ClientTicketRow) and (clients := self._with_all_uses(row).used_by):
-            if not self._client_tickets.may_write(turn):
+            if not self._readiness.may_write(turn):
                 return None  # the local record may hold the only copy of the clients' ids
             for client in clients:
                 self._client_tickets.record_use(turn, row, client)
         if (row := self.rows.pop(ticket_id, None)) is not None:
             turn.stage(RecordRow(record_kind(row), ticket_id, None))
         for store in (self._node_tickets, self._client_tickets):
-            if store.find(ticket_id) is not None and self._client_tickets.may_write(turn):
+            if store.find(ticket_id) is not None and self._readiness.may_write(turn):
                 return store.drop(turn, ticket_id)
-        if self._client_tickets.users(ticket_id) and self._client_tickets.may_write(turn):
+        if self._client_tickets.users(ticket_id) and self._readiness.may_write(turn):
             return self._client_tickets.drop(turn, ticket_id)  # its issuer may still hold the ticket
         return None
 
@@ -261,8 +264,8 @@ class Invitations(Component):
         """Store a new ticket. Return its replicated entry, or None if only this node can redeem it."""
         if isinstance(row, ClientTicketRow):
             self._save(turn, row)
-            return self._client_tickets.share(turn, row) if self._client_tickets.may_write(turn) else None
-        if command.is_local or not self._client_tickets.may_write(turn):
+            return self._client_tickets.share(turn, row) if self._readiness.may_write(turn) else None
+        if command.is_local or not self._readiness.may_write(turn):
             self._save(turn, row)
             return None
         return self._node_tickets.share(turn, row, command.secret)
@@ -278,13 +281,13 @@ class Invitations(Component):
 
         Any member can revoke or redeem a replicated ticket, so its issuer must have caught up too.
         """
-        ticket_id, clients = request.ticket_id, self._client_tickets
+        ticket_id = request.ticket_id
         if self._user_tickets.has_received(ticket_id):
-            return self._user_tickets.is_complete and clients.is_caught_up(turn)
-        if isinstance(row, SharedTicketRow) or clients.find(ticket_id) is not None:
-            return clients.is_caught_up(turn)
+            return self._user_tickets.is_complete and self._readiness.is_caught_up(turn)
+        if isinstance(row, SharedTicketRow) or self._client_tickets.find(ticket_id) is not None:
+            return self._readiness.is_caught_up(turn)
         is_known = row is not None or self._has_received(ticket_id)
-        return is_known or request.ticket_signature is None or clients.has_fetched_all(turn)
+        return is_known or request.ticket_signature is None or self._readiness.has_fetched_all(turn)
 
     def _has_received(self, ticket_id: bytes) -> bool:
         """Return whether a ticket that is not valid here has ended, rather than not arrived yet."""
@@ -353,7 +356,7 @@ class Invitations(Component):
             return self._user_tickets.record_use(turn, row, joiner, nonce, self._time.time_ms(turn.now))
         if self.rows.get(row.ticket_id, row) != row:
             self._save(turn, row)
-        if isinstance(row, ClientTicketRow) and self._client_tickets.may_write(turn):
+        if isinstance(row, ClientTicketRow) and self._readiness.may_write(turn):
             return self._client_tickets.record_use(turn, row, joiner)
         return None
 
@@ -366,7 +369,7 @@ class Invitations(Component):
         expired = [row.ticket_id for row in self.rows.values() if row.expires_ms <= time_ms]
         for ticket_id in expired:
             self.drop(turn, ticket_id)
-        if self._client_tickets.may_write(turn):
+        if self._readiness.may_write(turn):
             self._node_tickets.drop_expired(turn, time_ms)
 
 
