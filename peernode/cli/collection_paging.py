@@ -63,7 +63,7 @@ class CollectionSpool:
         """
         members = self._writable_members(report)
         for number in count(1):
-            if not (batch := _next_batch(members)):
+            if not (batch := next_batch(members)):
                 return
             ttl_ms = None if self._expires_s is None else round((self._expires_s - time.monotonic()) * 1000)
             yield CollectionPart(self._key, self._type, number, batch, ttl_ms)
@@ -106,7 +106,8 @@ def read_parts(
     return True
 
 
-def _next_batch(members: Iterator[ExportedMember]) -> list[ExportedMember]:
+def next_batch(members: Iterator[ExportedMember]) -> list[ExportedMember]:
+    """Take as many members as fit into one request."""
     batch, size = [], 0
     for member in members:
         batch.append(member)

@@ -23,6 +23,7 @@ from ...client.bulk import limit_error, put_batches
 from ...client.calls.requests import RpcRequest
 from ...client.transport.channel import Channel
 from ...responses import StoreInfo
+from ...text.url_passwords import without_passwords
 from .. import argument_parsers
 from ..blob_transfer import BlobLoader, KeyInterceptor, KeyspaceSaver
 from ..catch_up import catch_up, report_gaps, require_all
@@ -63,7 +64,7 @@ STRICT = click.option("--strict", is_flag=True, help="Exit with code 1 if anythi
 
 
 @client_command("import")
-@click.argument("source", metavar="DIR|FILE|-", callback=argument_parsers.file_name)
+@click.argument("source", metavar="DIR|FILE|URL|-", callback=argument_parsers.file_name)
 @click.option(
     "--format",
     "form",
@@ -76,13 +77,18 @@ STRICT = click.option("--strict", is_flag=True, help="Exit with code 1 if anythi
     "globs",
     multiple=True,
     metavar="GLOB",
-    help="Skip files and directories whose name matches GLOB.",
+    help="Skip files, directories and Redis keys whose name matches GLOB.",
 )
 @click.option(
     "--acks",
     type=click.IntRange(0),
     metavar="N",
     help="Wait until N other members have stored the keys. Default: 0.",
+)
+@click.option(
+    "--redis-password-file",
+    metavar="FILE",
+    help="Log in to Redis with the password in this file. Default: the variable REDISCLI_AUTH.",
 )
 @click.option("--dry-run", is_flag=True, help="Report what would be imported, without writing anything.")
 @STRICT
@@ -95,12 +101,13 @@ def import_keys(
     prefix: str,
     globs: tuple[str, ...],
     acks: int | None,
+    redis_password_file: str | None,
     dry_run: bool,
     strict: bool,
     no_history: bool,
     keyspace: str | None,
 ) -> int:
-    """Import keys from a directory or a file.
+    """Import keys from a directory, a file or a Redis server.
 
     DIR: each file under DIR becomes a key. The key is its relative path, separated by /, and the value is its
     content. A symbolic link to a file inside DIR is imported like that file. These are reported and skipped: files
@@ -116,23 +123,32 @@ def import_keys(
     .env files, CSV tables with the columns key and value, and JSON objects, where {"db": {"host": "h"}} becomes the
     key db/host. JSON is limited to 64 MiB and two million values, and .env to 2 MiB. Preview with --dry-run.
 
-    Each key is written atomically, and existing keys are overwritten. The import as a whole is not atomic: if it
-    stops partway (exit code 4 or 5), run it again. If the daemon restarts within --timeout, the import resumes
-    automatically.
+    redis://[USER@]HOST[:PORT][/DB], or rediss:// for TLS: the strings, hashes, sets and sorted sets of one database,
+    with their TTLs. They go to the keyspace in which `run --redis` serves that database by default: `redis` for 0,
+    otherwise `redis/DB`. Lists, streams, and values or members over 256 KiB are named as failures. The copy is not
+    a snapshot, and does not delete the keys that Redis no longer has. It needs: pip install 'peernode[redis]'
+
+    Existing keys are overwritten, each atomically unless it is a large collection. The import as a whole is not
+    atomic: if it stops partway (exit code 4 or 5), run it again. If the daemon restarts within --timeout, the import
+    resumes automatically.
 
     Exit code 0 means that everything was imported, except for skipped items. Exit code 1 means that a file was
-    unreadable or a line was invalid or too large; the rest was imported.
+    unreadable or a line or key was invalid or too large; the rest was imported.
 
     \b
     peernode kv import ./config --prefix config/ --exclude '*.bak'
     peernode kv import backup.jsonl --acks 1
     peernode kv import .env --prefix app/ --dry-run
+    peernode kv import redis://10.0.0.5:6379/0 --redis-password-file redis.password
     consul kv export | peernode kv import -
     """
     report = TransferSummary("imported", dry_run=dry_run)
-    with translate_os_errors(source), open_source(source, [fsencode(glob) for glob in globs], form) as opened:
+    with open_input(context, source, [fsencode(glob) for glob in globs], form, redis_password_file) as opened:
+        keyspace = opened.keyspace if keyspace is None else keyspace
         report.notes, report.extra_fields = opened.notes, {"format": opened.kind}
-        if opened.kind not in ("folder", "jsonl"):
+        if opened.kind == "redis":
+            context.note(f"reading {opened.length()} keys from Redis, for the keyspace {keyspace}")
+        elif opened.kind not in ("folder", "jsonl"):
             context.note(f"reading the input as {FORMAT_DESCRIPTIONS[opened.kind]}")
         with (
             nullcontext()
@@ -158,6 +174,22 @@ def import_keys(
     report.notes += history_warnings(report.history)
     report.show(context.output, sys.stdout)
     return report.exit_code(strict)
+
+
+@contextmanager
+def open_input(
+    context: Context, source: str, exclude: Sequence[bytes], form: str | None, password_file: str | None
+) -> Iterator[ImportSource]:
+    """Open a Redis database if `source` is its URL, and otherwise a directory or a file."""
+    if source.lstrip().lower().startswith(("redis://", "rediss://")):
+        from ..formats.redis_database import open_redis  # lazy, because redis-py is optional
+
+        note = (lambda _: None) if sys.stderr.isatty() else context.note  # a terminal gets a bar
+        with open_redis(source, password_file, exclude, context.timeout_s, note) as opened:
+            yield opened
+    else:
+        with translate_os_errors(without_passwords(source)), open_source(source, exclude, form) as opened:
+            yield opened
 
 
 def create_defined_keyspaces(context: Context, source: ImportSource) -> None:

@@ -94,6 +94,8 @@ class ImportSource(NamedTuple):
     """Returns the total number of steps for the progress bar, or None if it is unknown."""
     definitions: list[ParsedLine] | None = None
     """The keyspace definitions that have been read so far, if the input is a backup."""
+    keyspace: str | None = None
+    """Where the keys belong, unless their records or the user name a keyspace."""
 
 
 @contextmanager

@@ -10,6 +10,11 @@ DEFAULT_PORT = 6379
 DEFAULT_CLUSTER_PORT = 6380
 
 
+def default_keyspace(database: int) -> str:
+    """Return the keyspace of a database for which `--redis-db` names none."""
+    return f"redis/{database}" if database else "redis"
+
+
 class RedisConfig(msgspec.Struct, frozen=True):
     """The listening sockets and the options of the Redis frontend.
 

@@ -10,7 +10,7 @@ import trio
 from ...api.access.control import ACCESS
 from ...net.address import join_address
 from .change_feed import ChangeDispatcher
-from .config import RedisConfig
+from .config import RedisConfig, default_keyspace
 from .context import RequestContext
 from .database import RedisDatabase
 from .lua.script_cache import ScriptCache
@@ -24,10 +24,7 @@ DATABASE_COUNT = 16
 
 def keyspace_names(overrides: dict[int, str]) -> list[str]:
     """Return the keyspace of each database. By default, database 0 is `redis`, and database n is `redis/n`."""
-    return [
-        overrides.get(number) or (f"redis/{number}" if number else "redis")
-        for number in range(DATABASE_COUNT)
-    ]
+    return [overrides.get(number) or default_keyspace(number) for number in range(DATABASE_COUNT)]
 
 
 class ServiceClient(Subscriber, TrackingClient, Protocol):
