@@ -155,6 +155,9 @@ class AsyncChanges:
         self._subscription, self._state = subscription, heard
         self._changes: deque[Change] = deque()
 
+    def __repr__(self) -> str:
+        return f"<AsyncChanges of {self._state}>"
+
     @property
     def unavailable_shards(self) -> list[int]:
         """The shards that had no reachable replica at the last notification. The watch waits for them."""

@@ -5,8 +5,9 @@ type checkers; a newer daemon may send additional fields. Times are in milliseco
 `since_ms` are Unix timestamps.
 """
 
+import json
 from collections.abc import Callable, Iterable
-from typing import Any, Literal, NamedTuple
+from typing import TYPE_CHECKING, Any, Literal, NamedTuple, TypeVar
 
 from ..responses import (
     CacheStats,
@@ -106,6 +107,15 @@ class Item(NamedTuple):
     lag_ms: int | None = None
     """The staleness bound in a keyspace with a primary: the result reflects all writes at least this old."""
 
+    @property
+    def text(self) -> str:
+        """The value as UTF-8 text. Raises `UnicodeDecodeError`."""
+        return self.value.decode()
+
+    def json(self) -> Any:
+        """Return the value, parsed as JSON. Raises `ValueError`."""
+        return json.loads(self.value)
+
 
 class NearStats(NamedTuple):
     """Statistics of a client's near cache (see `near` of `connect_sync`) in the current process.
@@ -154,7 +164,18 @@ class Event(NamedTuple):
     """Set when the event is a request that this subscription has to answer: pass the event to `reply`."""
 
 
-OnChange = Callable[[bytes, bytes | None], object]
+if TYPE_CHECKING:
+    import typing_extensions  # `typing` has defaults only since Python 3.13
+
+    Value = typing_extensions.TypeVar("Value", default=bytes)
+else:
+    Value = TypeVar("Value")
+"""The type of a mirror's values: bytes, or what its `decode` returns."""
+
+Decode = Callable[[bytes], Value]
+"""Converts the values of `follow`, as `json.loads` does."""
+
+OnChange = Callable[[bytes, Value | None], object]
 """The callback of `follow`. It gets a key and its new value, or None if the key is gone."""
 
 

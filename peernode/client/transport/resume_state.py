@@ -175,6 +175,9 @@ class WatchResumeState:
         self.unavailable: list[int] = []
         """The shards from which the watch currently receives nothing, because no replica responds."""
 
+    def __str__(self) -> str:
+        return f"{self._prefix!r} in the keyspace {self._keyspace or 'default'}"
+
     def request(self) -> RpcRequest[dict[str, Any]]:
         return requests.watch(self._prefix, self._keyspace, self.token, self._changes_only)
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import gc
+import json
 import shutil
 import subprocess
 import sys
@@ -52,6 +53,30 @@ def test_mirror_follows_its_prefix(daemons: Daemons, caplog: pytest.LogCaptureFi
         assert changes == [(b"config/color", b"red"), (b"config/sale", b""), (b"config/sale", None)]
         assert "a bug in the application" in caplog.text
     assert not mirror.is_current and mirror == {b"config/color": b"red"}
+
+
+@pytest.mark.parametrize("form", ["blocking", "async"])
+def test_a_value_that_does_not_decode_is_ignored(
+    daemons: Daemons, form: str, caplog: pytest.LogCaptureFixture
+) -> None:
+    """Its key keeps the last good value, also through a new listing, or stays absent. A null is a value."""
+    a, changes = daemons("a").start(), []
+    options = {"decode": json.loads, "on_change": lambda *change: changes.append(change)}
+    with a.connect() as node:
+        node.put_many({"bad": "{", "flag": "false", "null": "null"})
+        with opened(form, a, "follow", **options) as mirror:
+            assert mirror == {b"flag": False, b"null": None} and "b'bad'" in caplog.text
+            node.put("flag", b"\xff")
+            wait_until(lambda: "b'flag'" in caplog.text)
+            a.kill()
+            a.start()
+            node.put("bad", "1")
+            wait_until(lambda: "bad" in mirror)
+            assert mirror["flag"] is False
+            node.delete("flag")
+            wait_until(lambda: len(changes) == 4)
+            assert mirror == {b"bad": 1, b"null": None}
+    assert changes == [(b"flag", False), (b"null", None), (b"bad", 1), (b"flag", None)]
 
 
 def test_mirror_outlasts_its_daemon(daemons: Daemons) -> None:
