@@ -1,12 +1,12 @@
-"""The convention by which ephemeral keys describe the instances of services.
+"""The convention by which keys describe the instances of services.
 
-Each registration owns one ephemeral key in the default keyspace, `services/NAME/ID`. `NAME` is a DNS label in lower
-case. `ID` is unique to the registration, so that a process that is stopping cannot withdraw its successor. The value
-is a JSON object, of which only `port` is required:
+Each registration owns one key in the default keyspace, `services/NAME/ID`, which is ephemeral or has a TTL. `NAME` is
+a DNS label in lower case. `ID` is unique to the registration, so that a process that is stopping cannot withdraw its
+successor. The value is a JSON object, of which only `port` is required:
 
     {"port": 8000, "address": "10.0.0.4", "weight": 1, "state": "failing", "reason": "HTTP status 503"}
 
-The instance belongs to the member that wrote the key, and has that member's address unless it names another.
+The instance belongs to the member that last wrote or renewed the key, and has its address unless it names another.
 Readers ignore unknown fields, and skip every other key under the prefix. Clients import this module, so it must
 depend only on the standard library.
 """

@@ -1,7 +1,7 @@
-"""The method `catalog.list`, which reads the instances of services from their ephemeral keys.
+"""The method `catalog.list`, which reads the instances of services from their ephemeral or expiring keys.
 
-It scans like `kv.scan`. So it hides the instances of dead and silent members, and refuses whenever a listing would
-be incomplete. The format of the keys is in service_keys.py.
+It scans like `kv.scan`. So it hides the ephemeral keys of dead and silent members, and refuses whenever a listing
+would be incomplete. The format of the keys is in service_keys.py.
 
 A node whose disk stores nothing can neither receive nor publish a failure, so the state that it has for an instance
 may be outdated. An instance is offered only by the nodes from which its address is reachable (reachability.py).
@@ -66,10 +66,12 @@ def read_page(api: Api, service: str | None, after: bytes | None) -> CatalogPage
 
 def instance_view(api: Api, entry: Entry) -> ServiceInstance | None:
     """Return the instance that a visible entry describes, or None if it is some other key."""
-    if not entry.is_ephemeral or (parsed := parse_instance(entry.key, entry.value or b"")) is None:
+    is_temporary = entry.is_ephemeral or entry.has_expiry
+    if not is_temporary or (parsed := parse_instance(entry.key, entry.value or b"")) is None:
         return None
     service, registration = parsed
-    # The entry is visible, so its writer is this node or a live member.
+    if entry.node != api.node.node_id and entry.node not in api.node.members:
+        return None  # a key with a TTL can outlast the record of the member that wrote it
     record = api.node.record if entry.node == api.node.node_id else api.node.members[entry.node].record
     if registration.state == "passing" and (record.cannot_store or api.node.disk.state.unwritable_reason):
         name = record.name if record.cannot_store else api.node.record.name

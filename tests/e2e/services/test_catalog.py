@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 import os
 import subprocess
-from contextlib import suppress
+from contextlib import closing, suppress
 from pathlib import Path
 
 import anyio
@@ -17,6 +17,7 @@ from peernode.protocol.limits import SCAN_ITEMS_MAX
 
 from ...waiting import DEADLINE_S, wait_until
 from ..access.users import add_user
+from ..dns.name_server import NameServer
 from ..harness.daemons import Daemons, cut, environment
 from ..harness.old_releases import ROOT
 from ..http.http_client import HttpClient
@@ -59,6 +60,28 @@ def test_other_keys_are_skipped_and_pages_are_joined(daemons: Daemons) -> None:
     assert json.loads(daemons.command("catalog", "--json").stdout) == instances[::-1]
     assert daemons.command("catalog", "web-2").stdout.split("\n")[1].endswith("failing  HTTP status 503")
     assert web.get("/v1/catalog?service=a/b").status == 400
+
+
+def test_an_http_client_is_listed_while_it_renews(daemons: Daemons) -> None:
+    """A key with a TTL is an instance in the catalog and in DNS until it expires, or its node is forgotten."""
+    web = HttpClient(daemons("a")).start()
+    with closing(NameServer(daemons("b"), "--seed", web.daemon.address)) as other:
+        assert web.ask("PUT", "/v1/kv/services/web/1?ttl=1h", b'{"port": 80}').status == 200
+        other.await_records("web.service", ["127.0.0.1"])
+        assert web.rpc("kv.touch", key="services/web/1", ttl_ms=7_200_000).status == 200
+        (instance,) = web.get("/v1/catalog").json
+        assert (instance["member"], instance["port"], instance["state"]) == ("a", 80, "passing")
+        assert other.client.catalog() == [instance]
+        web.rpc("kv.touch", key="services/web/1", ttl_ms=1)
+        other.await_records("web.service", "NXDOMAIN")
+        assert web.get("/v1/catalog").json == []
+
+        web.ask("PUT", "/v1/kv/services/web/2?ttl=1h", b'{"port": 80}')
+        wait_until(other.client.catalog)
+        web.daemon.terminate()
+        wait_until(lambda: other.daemon.state_of("a") == "left")
+        assert daemons.command("forget", "a", "--node", "b").returncode == 0
+        wait_until(lambda: other.client.catalog() == [])
 
 
 def test_a_grant_covers_one_service(daemons: Daemons) -> None:
