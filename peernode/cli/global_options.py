@@ -12,7 +12,7 @@ import os
 import re
 import sys
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Mapping
 from pathlib import Path
 from shlex import quote
 from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar
@@ -31,7 +31,7 @@ from ..text.point_in_time import InvalidTime, format_time, parse_time
 from . import argument_parsers
 from .aliases import aliases_of, resolve_alias, suggest_command
 from .completion import registry_completer
-from .option_help import GlobalOption, write_options
+from .option_help import GlobalOption, in_sections, write_options
 from .output import FORMATS, Output, format_age
 from .waiting import WaitReporter
 
@@ -236,6 +236,9 @@ GLOBAL_OPTIONS = (NODE, JSON, OUTPUT, TIMEOUT, QUIET, SOCKET, CLUSTER)
 class InheritingCommand(click.Command):
     """A command or group that inherits the options given before its name on the command line."""
 
+    option_sections: Mapping[str, str] = {}
+    """For a command with many options: the titles in its help, each with the names of its options."""
+
     def parse_args(self, context: click.Context, args: list[str]) -> list[str]:
         inherited = parent_options(context)
         own = {option: param for param in self.params for option in param.opts}
@@ -285,7 +288,9 @@ class InheritingCommand(click.Command):
         """List the subcommands, the command's own options and the global options."""
         self.format_commands(context, formatter)
         options = [param for param in self.get_params(context) if isinstance(param, click.Option)]
-        write_options(formatter, "Options", [option for option in options if not option.hidden])
+        shown = [option for option in options if not option.hidden]
+        for title, section in in_sections(shown, self.option_sections).items():
+            write_options(formatter, title, section)
         title = "Global options (before or after the command; the last value applies)"
         write_options(formatter, title, [option for option in options if option in GLOBAL_OPTIONS])
 

@@ -5,6 +5,8 @@ Defaults and environment variables come from the option's declaration, so a help
 
 from __future__ import annotations
 
+from collections.abc import Mapping
+
 import click
 
 CLIENT_VARIABLES = {"node": "PEERNODE_NODE", "socket": "PEERNODE_SOCKET"}
@@ -55,6 +57,13 @@ def description(option: click.Option) -> str:
     if variable := variable_of(option):
         sentences.append(f"Environment variable: {variable}.")
     return " ".join(sentences)
+
+
+def in_sections(options: list[click.Option], sections: Mapping[str, str]) -> dict[str, list[click.Option]]:
+    """Group options by title. `sections` has the names of each title's options, and the others come last."""
+    named = {option.opts[-1]: option for option in options}
+    grouped = {title: [named.pop(name) for name in names.split()] for title, names in sections.items()}
+    return grouped | {"Other options" if sections else "Options": list(named.values())}
 
 
 def write_options(formatter: click.HelpFormatter, title: str, options: list[click.Option]) -> None:

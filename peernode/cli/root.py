@@ -126,8 +126,11 @@ class RootGroup(CommandGroup):
 
 root = RootGroup(
     params=[*GLOBAL_OPTIONS],
-    help="A peer-to-peer gossip daemon in Python on trio. Its equal nodes detect failures by heartbeats, broadcast "
-    "events, and share a last-write-wins key-value store, with a local TTL cache and optional two-phase commit.",
+    help="\b\npeernode run --redis --http   # start a node\npeernode set color blue       # write a key\n"
+    "peernode get color            # read it, on any node\n\n"
+    "A peer-to-peer gossip daemon in Python on trio. Its equal nodes detect failures by heartbeats, broadcast "
+    "events, and share a last-write-wins key-value store, with a local TTL cache and optional two-phase commit. "
+    "Besides these commands, a node serves Python and Redis clients, an HTTP API, and a dashboard for browsers.",
     context_settings={"help_option_names": ["-h", "--help"]},
 )
 click.version_option(VERSION, message="peernode %(version)s")(root)

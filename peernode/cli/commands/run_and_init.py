@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
 
@@ -59,7 +60,22 @@ def check_memory(context: click.Context, parameter: click.Parameter, size: int |
     return size
 
 
-@click.command("run", cls=daemon_environment.EnvironmentCommand, params=[OUTPUT, JSON])
+class RunCommand(daemon_environment.EnvironmentCommand):
+    """The `run` command, whose help groups the options by subject."""
+
+    option_sections: Mapping[str, str] = {
+        "This node": "--config --name --cluster --data-dir --tag --memory --log-level",
+        "Joining a cluster": "--seed --ticket --secret-file --expect",
+        "Role in the cluster": "--leaf --witness --no-voter --conditions",
+        "Network": "--listen --advertise --network --dead-after --no-relay --no-compression",
+        "Clients and logins": "--socket --socket-group --require-user --tls-cert --tls-key --no-tls",
+        "Redis": "--redis --redis-password-file --redis-db --redis-locks --redis-cluster --redis-cluster-advertise",
+        "HTTP and the dashboard": "--http --http-token-file --http-host",
+        "DNS": "--dns --dns-domain",
+    }
+
+
+@click.command("run", cls=RunCommand, params=[OUTPUT, JSON])
 @click.option(
     "--config",
     type=argument_parsers.FileName(path_type=Path),

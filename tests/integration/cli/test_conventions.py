@@ -37,6 +37,24 @@ def test_help_lists_one_command_per_line(cli: Shell) -> None:
     assert [line[:14].strip() for line in lines if re.match(r"  [a-z][a-z -]{9}  [A-Z]", line)] == [*MODULES]
 
 
+def test_help_opens_with_examples_and_names_the_ports(cli: Shell) -> None:
+    """Three commands follow the usage line, and then the ways to reach a node."""
+    _, examples, about, *_ = cli("--help").out.decode().split("\n\n")
+
+    assert [line.split()[:2] for line in examples.splitlines()] == [
+        ["peernode", it] for it in ("run", "set", "get")
+    ]
+    assert all(word in about for word in ("Redis", "HTTP", "dashboard"))
+
+
+def test_options_of_run_are_grouped(cli: Shell) -> None:
+    """Every option of `run` is under the title of a subject."""
+    sections = dict(re.findall(r"^(\w.*):\n((?:  .*\n)+)", cli("run", "--help").out.decode(), re.MULTILINE))
+
+    assert "  --redis-db " in sections["Redis"] and "  --seed " in sections["Joining a cluster"]
+    assert re.findall(r"^  (-.*?)  ", sections["Other options"], re.MULTILINE) == ["-h, --help"]
+
+
 def test_no_command_shows_the_help_on_stderr(cli: Shell) -> None:
     """Without arguments, `peernode` prints its help on stderr and exits with 2."""
     bare = cli()
