@@ -1,4 +1,4 @@
-# Five identical nodes behind nginx. README.md shows how to create the two secrets.
+# Five identical nodes behind nginx. README.md shows how to create the secrets.
 name: peernode
 
 x-node: &node
@@ -13,7 +13,9 @@ x-node: &node
     PEERNODE_HTTP: 0.0.0.0:7750
     PEERNODE_HTTP_TOKEN_FILE: /run/secrets/http-token
     PEERNODE_HTTP_HOST: peernode,proxy
-  secrets: [cluster-secret, http-token]
+    PEERNODE_REDIS: 0.0.0.0:6379 # for the other services of this file
+    PEERNODE_REDIS_PASSWORD_FILE: /run/secrets/redis-password
+  secrets: [cluster-secret, http-token, redis-password]
   networks:
     default:
       aliases: [peernode] # one DNS name for all nodes
@@ -63,3 +65,5 @@ secrets:
     file: secrets/cluster-secret
   http-token:
     file: secrets/http-token
+  redis-password:
+    file: secrets/redis-password

@@ -23,6 +23,18 @@ spec:
     - name: http
       port: 7750
 ---
+apiVersion: v1
+kind: Service
+metadata:
+  name: peernode-redis
+spec:
+  sessionAffinity: ClientIP # the connections of one pod reach one node, so that it reads its own writes
+  selector:
+    app.kubernetes.io/name: peernode
+  ports:
+    - name: redis
+      port: 6379
+---
 apiVersion: policy/v1
 kind: PodDisruptionBudget
 metadata:
@@ -84,6 +96,10 @@ spec:
               value: 0.0.0.0:7750 # "[::]:7750" if the pods have IPv6 addresses
             - name: PEERNODE_HTTP_TOKEN_FILE
               value: /run/secrets/peernode/http-token
+            - name: PEERNODE_REDIS
+              value: 0.0.0.0:6379 # "[::]:6379" if the pods have IPv6 addresses
+            - name: PEERNODE_REDIS_PASSWORD_FILE
+              value: /run/secrets/peernode/redis-password
             - name: NAMESPACE
               valueFrom:
                 fieldRef:
@@ -99,6 +115,8 @@ spec:
               containerPort: 7755
             - name: http
               containerPort: 7750
+            - name: redis
+              containerPort: 6379
           # /livez fails if the node hangs, but not while its peers are down or it migrates or repairs its database.
           # With PEERNODE_TLS_CERT, add "scheme: HTTPS" to each httpGet.
           startupProbe:

@@ -17,7 +17,7 @@ from peernode.limits import HTTP_JSON_BYTES_MAX
 
 from ...integration.net.certificates import install
 from ...soak.deployment import manifests, scenarios
-from ...soak.deployment.containers import deployed
+from ...soak.deployment.containers import REDIS_PASSWORD, deployed
 from ...waiting import wait_until
 from ..harness.daemons import Daemons
 from ..http.http_client import HttpClient
@@ -53,6 +53,19 @@ def test_a_small_stateful_set_forms_one_cluster() -> None:
         wait_until(lambda: first.execute(*manifests.HEALTH_CHECK).returncode == 0)
         wait_until(lambda: second.request("PUT", "/v1/kv/color?acks=1", b"blue") == 200)
         assert first.execute("peernode", "get", "color").stdout == b"blue"
+
+
+@pytest.mark.parametrize("read", [manifests.compose, manifests.kubernetes])
+def test_the_redis_port_needs_the_password(read) -> None:
+    """A node serves Redis clients at its address in the network, but only after a login."""
+    manifest = read()
+    alone = replace(first := manifest.containers[0], variables=first.variables | {"PEERNODE_EXPECT": "1"})
+    with deployed(replace(manifest, containers=[alone])) as deployment:
+        (node,) = deployment.containers
+        deployment.start(node)
+        write = (require_program("redis-cli"), "-h", node.host.address, "set", "color", "blue")
+        assert node.execute(*write).stdout.startswith(b"NOAUTH")
+        assert node.execute("env", f"REDISCLI_AUTH={REDIS_PASSWORD}", *write).stdout == b"OK\n"
 
 
 @pytest.mark.parametrize("has_tls", [False, True])

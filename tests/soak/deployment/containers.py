@@ -29,6 +29,7 @@ from .manifests import ContainerSpec, Manifest
 from .network import DNS_ADDRESS, inside, name_server
 
 PEERNODE = (sys.executable, "-P", "-m", "peernode")
+REDIS_PASSWORD = "a password for Redis clients"
 TOKEN = "token-of-the-test"
 UNSHARE = ("unshare", "--mount", "--uts", "--pid", "--fork", "--kill-child", "--mount-proc")
 SETUP = f"""
@@ -163,6 +164,7 @@ class Deployment:
         self.secrets.mkdir()
         self.secrets.chmod(0o755)
         (self.secrets / "http-token").write_text(TOKEN + "\n")
+        (self.secrets / "redis-password").write_text(REDIS_PASSWORD + "\n")
         self.first_secret_id = self.create_secret("--new-key")
 
     def create_secret(self, key_option: str) -> str:

@@ -80,7 +80,7 @@ def compose() -> Manifest:
 
 
 def kubernetes() -> Manifest:
-    peers, clients, _, stateful_set = yaml.safe_load_all((DEPLOY / "kubernetes.yaml").read_text())
+    peers, clients, redis, _, stateful_set = yaml.safe_load_all((DEPLOY / "kubernetes.yaml").read_text())
     assert peers["spec"]["clusterIP"] == "None" and peers["spec"]["publishNotReadyAddresses"]
     assert stateful_set["spec"]["podManagementPolicy"] == "Parallel"
     pod = stateful_set["spec"]["template"]["spec"]
@@ -90,6 +90,7 @@ def kubernetes() -> Manifest:
     }
     mounts = {it["name"]: it["mountPath"] for it in container["volumeMounts"]}
     ports = {it["name"]: it["containerPort"] for it in container["ports"]}
+    assert redis["spec"]["ports"] == [{"name": "redis", "port": ports["redis"]}]
     probe = container["readinessProbe"]["httpGet"]
     containers = [
         ContainerSpec(
