@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from typing import Annotated, TypedDict
+
 from ...api.api import Api
 from ...net.address import join_address
 from ...responses import ServiceInstance
@@ -10,12 +12,19 @@ from .api_adapter import call_for, params_of
 from .messages import HttpRequest, HttpResponse, encode_json
 
 
-async def catalog(api: Api, request: HttpRequest) -> HttpResponse:
+class TargetGroup(TypedDict):
+    """An entry of Prometheus service discovery."""
+
+    targets: list[str]
+    labels: dict[str, str]
+
+
+async def catalog(api: Api, request: HttpRequest) -> Annotated[HttpResponse, list[ServiceInstance]]:
     """List the instances of one `service` or of all, in the format of `peernode catalog --json`."""
     return HttpResponse(encode_json(await read_catalog(api, request)))
 
 
-async def service_targets(api: Api, request: HttpRequest) -> HttpResponse:
+async def service_targets(api: Api, request: HttpRequest) -> Annotated[HttpResponse, list[TargetGroup]]:
     """List the instances of one `service` or of all, for Prometheus service discovery (`http_sd_configs`).
     Instances that do not pass their check are included, so that Prometheus can report them as down.
     Those whose address may belong to another machine in this network are not."""
@@ -28,7 +37,7 @@ async def service_targets(api: Api, request: HttpRequest) -> HttpResponse:
     return HttpResponse(encode_json([target_group(instance) for instance in targets.values()]))
 
 
-def target_group(instance: ServiceInstance) -> dict[str, object]:
+def target_group(instance: ServiceInstance) -> TargetGroup:
     """Prometheus drops labels that begin with `__meta_`, so a change of state does not start new time series."""
     labels = {"service": instance["service"], "node": instance["member"]}
     return {

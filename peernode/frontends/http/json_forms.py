@@ -12,7 +12,6 @@ from typing import Any
 
 import msgspec
 
-from ...api.rpc_types import Params
 from ...limits import LIST_ELEMENTS_MAX, MESSAGE_VALUES_MAX
 from ...text.json_bytes import as_json
 
@@ -76,21 +75,23 @@ def from_json_form(fields: Mapping[str, object]) -> dict[str, object]:
     return params
 
 
-def params_schemas(types: list[type[Params]]) -> dict[str, Any]:
-    """Return the JSON schemas of parameter classes by name, with both forms of each bytes field."""
-    schemas = msgspec.json.schema_components(types, ref_template=SCHEMA_REFERENCE)[1]
+def json_schemas(types: list[object]) -> tuple[dict[object, Any], dict[str, Any]]:
+    """Return the JSON schema of each type, and by name those that they refer to. A bytes field has both forms."""
+    outer, schemas = msgspec.json.schema_components(
+        types, ref_template=SCHEMA_REFERENCE, schema_hook=lambda _: {"description": "Any value."}
+    )
     for schema in schemas.values():
         for name, field in list(schema.get("properties", {}).items()):
+            if "default" in field:  # generators take a field with a default for one that is always present
+                field["description"] = f"Default: {msgspec.json.encode(field.pop('default')).decode()}"
             if (text := _without_base64(field)) == field:
                 continue
-            for form, form_schema in ((name, text), (name + BASE64_SUFFIX, field)):
-                form_schema.pop("default", None)  # a generated client would send both forms
-                schema["properties"][form] = form_schema
+            schema["properties"] |= {name: text, name + BASE64_SUFFIX: field}
             if name in schema["required"]:
                 schema["required"].remove(name)
                 either = [{"required": [required]} for required in (name, name + BASE64_SUFFIX)]
                 schema.setdefault("allOf", []).append({"oneOf": either})
-    return schemas
+    return dict(zip(types, outer, strict=True)), schemas
 
 
 def _without_base64(schema: Any) -> Any:

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from collections import Counter
 from http import HTTPStatus
-from typing import Any
+from typing import Annotated, Any, TypedDict
 
 from peernode.protocol.collections.packed import packed_kind
 from peernode.protocol.core.blob_format import reference_in
@@ -32,6 +32,15 @@ CONDITION_FAILED_CODES = ("conflict", "exists", "not_found")
 """The error codes of a conditional write whose condition does not hold."""
 NO_VERSION = "none"
 """A version that no key has."""
+
+
+class DeletedKeys(TypedDict):
+    deleted: int
+
+
+class ErasedValues(TypedDict):
+    erased: int
+    unreachable: list[str]
 
 
 async def list_keys(api: Api, request: HttpRequest) -> HttpResponse:
@@ -66,7 +75,7 @@ async def delete(api: Api, request: HttpRequest) -> HttpResponse:
     return HttpResponse(encode_json(deleted), headers={"peernode-token": deleted["token"]})
 
 
-async def delete_prefix(api: Api, request: HttpRequest) -> HttpResponse:
+async def delete_prefix(api: Api, request: HttpRequest) -> Annotated[HttpResponse, DeletedKeys]:
     """Delete the keys that start with `prefix`, and return their number. An empty prefix needs `all`."""
     if request.query.get("all") == b"":  # as from a shell variable that is not set
         raise invalid("all must be true or false")
@@ -80,7 +89,7 @@ async def history(api: Api, request: HttpRequest) -> HttpResponse:
     )
 
 
-async def erase(api: Api, request: HttpRequest) -> HttpResponse:
+async def erase(api: Api, request: HttpRequest) -> Annotated[HttpResponse, ErasedValues]:
     """Erase the earlier values of a key or prefix, and return their number."""
     return await run_all_pages(api, request, "kv.erase", "erased")
 

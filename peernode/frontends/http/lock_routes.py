@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import Any
+from typing import Annotated, Any, NotRequired, TypedDict
 
 import trio
 
@@ -13,7 +13,7 @@ from peernode.protocol.limits import SCAN_ITEMS_MAX
 
 from ...api.api import Api
 from ...api.subscriptions import NotificationSink
-from ...features.locks.methods import holder_left_ms
+from ...features.locks.methods import LockResponse, holder_left_ms
 from .api_adapter import call_for, params_of
 from .messages import HttpError, HttpRequest, HttpResponse, encode_json, invalid
 
@@ -21,7 +21,24 @@ RETRY_S = 0.25
 """The pause of a waiter that has no place in the queue, as while the voters are out of reach."""
 
 
-async def list_locks(api: Api, request: HttpRequest) -> HttpResponse:
+class HeldLock(TypedDict):
+    name: bytes
+    holder: str
+    fence: int
+    ttl_ms: int
+    expires_in_ms: int
+
+
+class LockPage(TypedDict):
+    items: list[HeldLock]
+    next: bytes | None
+
+
+class GrantedLock(LockResponse):
+    waited_ms: NotRequired[int]
+
+
+async def list_locks(api: Api, request: HttpRequest) -> Annotated[HttpResponse, LockPage]:
     """List one page of the locks that are held, as this node knows them. To get the next page, pass the response's
     `next` field as `after`."""
     params = {"limit": SCAN_ITEMS_MAX, **params_of(request, "kv.scan"), "keyspace": LOCKS_KEYSPACE}
@@ -30,7 +47,7 @@ async def list_locks(api: Api, request: HttpRequest) -> HttpResponse:
     return HttpResponse(encode_json({"items": items, "next": page["next"]}))
 
 
-async def acquire_lock(api: Api, request: HttpRequest) -> HttpResponse:
+async def acquire_lock(api: Api, request: HttpRequest) -> Annotated[HttpResponse, GrantedLock]:
     """Acquire a lock for `ttl`, and return its fencing token. With `wait`, wait that long for it. With `fence`, renew
     the lease of that token."""
     method = "lock.renew" if "fence" in request.query else "lock.acquire"

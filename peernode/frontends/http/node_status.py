@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from typing import Annotated
+
 from peernode.protocol.access.directory import DAMAGED_USERS
 from peernode.protocol.errors import RequestError
 from peernode.protocol.membership.table import MemberState
@@ -13,8 +15,10 @@ from ...admin.members import members_view
 from ...api.api import Api
 from ...api.reachability import is_reachable_here
 from ...net.address import is_own_machine, join_address, split_address
+from ...responses import Health, Member, RosterMember, Status
 from ..dispatch import WITNESS_ERROR
 from .api_adapter import call_for
+from .catalog_routes import TargetGroup
 from .config import DEFAULT_PORT, SCHEME_TAG, TAG
 from .messages import TEXT, HttpError, HttpRequest, HttpResponse, encode_json
 
@@ -57,27 +61,27 @@ async def readyz(api: Api, request: HttpRequest) -> HttpResponse:
     return not_ready(reasons).response() if reasons else LIVE
 
 
-async def status(api: Api, request: HttpRequest) -> HttpResponse:
+async def status(api: Api, request: HttpRequest) -> Annotated[HttpResponse, Status]:
     """Return the status of this node, in the format of `peernode status --json`."""
     return HttpResponse(encode_json(await call_for(api, request, "node.status", {})))
 
 
-async def health(api: Api, request: HttpRequest) -> HttpResponse:
+async def health(api: Api, request: HttpRequest) -> Annotated[HttpResponse, Health]:
     """Return the problems of this node and its cluster, in the format of `peernode health --json`."""
     return HttpResponse(encode_json(await call_for(api, request, "node.health", {})))
 
 
-async def members(api: Api, request: HttpRequest) -> HttpResponse:
+async def members(api: Api, request: HttpRequest) -> Annotated[HttpResponse, list[Member]]:
     """List all members, starting with this node, in the format of `peernode members --json`."""
     return HttpResponse(encode_json(await call_for(api, request, "members.list", {})))
 
 
-async def roster(api: Api, request: HttpRequest) -> HttpResponse:
+async def roster(api: Api, request: HttpRequest) -> Annotated[HttpResponse, list[RosterMember]]:
     """List all members that are present or expected back, with how long each has been away."""
     return HttpResponse(encode_json(await call_for(api, request, "members.roster", {})))
 
 
-async def targets(api: Api, request: HttpRequest) -> HttpResponse:
+async def targets(api: Api, request: HttpRequest) -> Annotated[HttpResponse, list[TargetGroup]]:
     """List the members that serve HTTP, for Prometheus service discovery (`http_sd_configs`). Dead members are
     included, so that Prometheus reports them as down. Other metered members are left out, unless `ask` names them."""
     asked = request.query.get("ask", b"").decode(errors="replace").split(",")

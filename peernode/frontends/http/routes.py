@@ -1,4 +1,4 @@
-"""The table of HTTP routes, and the OpenAPI document that is generated from it and the API's parameter types."""
+"""The table of HTTP routes, and the OpenAPI document that is generated from it and the handlers' types."""
 
 from __future__ import annotations
 
@@ -20,10 +20,12 @@ from ...version import VERSION
 from ..dispatch import METHODS
 from ..params import scalar_fields
 from . import catalog_routes, kv_routes, lock_routes, metrics, node_status, rpc_routes, streams
+from .answer_schemas import SHARED_TYPES, handler_answer, method_answer, with_added_fields
 from .api_adapter import DURATION_PARAMS
+from .conditions import PRECONDITIONS
 from .dashboard import assets, clients, cluster, keys, leaves
 from .dashboard.grants import page_needs
-from .json_forms import SCHEMA_REFERENCE, params_schemas
+from .json_forms import SCHEMA_REFERENCE, json_schemas
 from .messages import BYTES, EVENTS, JSON, PROBLEM, TEXT, HttpRequest, HttpResponse, encode_json
 
 KEY = "{key}"
@@ -70,6 +72,8 @@ async def openapi(api: Api, request: HttpRequest) -> HttpResponse:
 STATUS = (READ_STATUS,)
 QUERY_HELP = {"ask": "A metered member to include.", "prefix": "The beginning of the users' names."}
 FLAG_HELP = "A flag, whose value is ignored."
+CONDITIONS = [name.title() for name in sorted(PRECONDITIONS)]
+RAW_BODY = {"type": "string", "format": "binary"}
 BY_METHOD = ()
 """The needs of a route that touches only what its API method has checked."""
 WRITE_PARAMS = ("keyspace", "acks", "acks_wait_ms", "after", "history")
@@ -243,15 +247,18 @@ RPC_METHODS = tuple(
 
 @cache
 def openapi_document() -> bytes:
+    calls = [RPC_ROUTE._replace(path=RPC_ROUTE.path.format(method=name), method=name) for name in RPC_METHODS]
+    answers = {route: answer_type(route) for route in (*ROUTES, *calls)}
+    params = [METHODS[name].params for name in RPC_METHODS]
+    schema_for, schemas = json_schemas([*params, *answers.values(), *SHARED_TYPES])
     paths: dict[str, dict[str, Any]] = {}
-    for route in ROUTES:
-        paths.setdefault(route.path, {})[route.verb.lower()] = openapi_operation(route)
-    for name in RPC_METHODS:
-        route = RPC_ROUTE._replace(path=RPC_ROUTE.path.format(method=name), method=name)
-        names = {"operationId": name.replace(".", "_"), "summary": f"Call the socket method `{name}`."}
-        paths[route.path] = {"post": openapi_operation(route) | names}
+    for route, answer in answers.items():
+        schema = with_added_fields(route.method, schema_for[answer], schemas)
+        paths.setdefault(route.path, {})[route.verb.lower()] = openapi_operation(route, schema)
+    for route in calls:
+        summary = f"Call the socket method `{route.method}`."
+        paths[route.path]["post"] |= {"operationId": route.method.replace(".", "_"), "summary": summary}
     schemes = {"token": {"type": "http", "scheme": "bearer"}, "basic": {"type": "http", "scheme": "basic"}}
-    schemas = params_schemas([METHODS[name].params for name in RPC_METHODS])
     return encode_json(
         {
             "openapi": "3.1.0",
@@ -262,31 +269,52 @@ def openapi_document() -> bytes:
     )
 
 
-def openapi_operation(route: HttpRoute) -> dict[str, Any]:
+def answer_type(route: HttpRoute) -> object:
+    """Return the type of a route's answer. That of /v1/rpc/{method} can be anything."""
+    if route.media_type != JSON:
+        return str
+    return handler_answer(route.handler) or (method_answer(route.method) if route.method else Any)
+
+
+def is_conditional(route: HttpRoute) -> bool:
+    """Return whether a route evaluates preconditions: it returns a key's value, or can require its version."""
+    fields = METHODS[route.method].params.__struct_fields__ if route.path.endswith(KEY) else ()
+    return route.media_type == BYTES or "if_version" in fields
+
+
+def openapi_operation(route: HttpRoute, answer: dict[str, Any]) -> dict[str, Any]:
     variable = route.path.partition("{")[2].removesuffix("}")
     key = {"name": variable, "in": "path", "required": True, "schema": {"type": "string"}}
     query = [{"name": name, "in": "query", "schema": schema_of(route.method, name)} for name in route.query]
+    problem = {"content": {PROBLEM: {"schema": {"$ref": SCHEMA_REFERENCE.format(name="Problem")}}}}
+    content = {route.media_type: {"schema": RAW_BODY if route.media_type == BYTES else answer}}
+    responses: dict[str, dict[str, Any]] = {
+        "200": {"description": "The request succeeded.", "content": content},
+        "default": {"description": "The request failed. `code` and `detail` give the reason.", **problem},
+    }
+    parameters = [key, *query] if variable else query
+    if is_conditional(route):
+        parameters += [{"name": name, "in": "header", "schema": {"type": "string"}} for name in CONDITIONS]
+        responses["412"] = {"description": "A precondition does not hold.", **problem}
+        if route.verb != "DELETE":
+            responses["200"]["headers"] = {"ETag": {"schema": {"type": "string"}}}
+        if route.verb == "GET":
+            responses["304"] = {"description": "The key still has a version that If-None-Match lists."}
     return {
         "operationId": route.handler.__name__,
         "summary": " ".join((route.handler.__doc__ or "").split()),
-        "parameters": [key, *query] if variable else query,
+        "parameters": parameters,
         **({"requestBody": {"content": {route.body_type: body_of(route)}}} if route.body_type else {}),
-        "responses": {
-            "200": {"description": "The request succeeded.", "content": {route.media_type: {}}},
-            "default": {
-                "description": "The request failed. The fields `code` and `detail` give the reason.",
-                "content": {PROBLEM: {}},
-            },
-        },
+        "responses": responses,
         "security": [] if route.is_probe else [{}, {"token": []}, {"basic": []}],
     }
 
 
 def body_of(route: HttpRoute) -> dict[str, Any]:
     if route.body_type != JSON:
-        return {}
+        return {"schema": RAW_BODY}
     if not route.method:
-        return {"schema": {"type": "object"}}
+        return {"schema": {"type": "object", "additionalProperties": True}}
     return {"schema": {"$ref": SCHEMA_REFERENCE.format(name=METHODS[route.method].params.__name__)}}
 
 

@@ -2,14 +2,14 @@
 
 from __future__ import annotations
 
-from typing import Any
+from typing import Annotated, Any, TypedDict
 
 import msgspec
 
 from peernode.protocol.errors import DECODE_ERRORS, RequestError
 
 from ...api.api import Api
-from ...api.data.txn import TxnCommit
+from ...api.data.txn import CommitResponse, TxnCommit
 from ...limits import MESSAGE_BYTES_MAX
 from ...method_table import METHOD_TABLE
 from ...text.pasted_input import as_utf8
@@ -19,6 +19,15 @@ from .api_adapter import call_for, params_of
 from .json_forms import decode_json, from_json_form
 from .kv_routes import whole_value
 from .messages import HttpError, HttpRequest, HttpResponse, encode_json, invalid
+
+
+class WrittenKey(TypedDict):
+    key: bytes
+    version: str
+
+
+class CommittedWrites(CommitResponse):
+    writes: list[WrittenKey]
 
 
 async def rpc(api: Api, request: HttpRequest) -> HttpResponse:
@@ -47,7 +56,7 @@ async def publish(api: Api, request: HttpRequest) -> HttpResponse:
     return HttpResponse(encode_json(await call_for(api, request, "event.publish", params)))
 
 
-async def transact(api: Api, request: HttpRequest) -> HttpResponse:
+async def transact(api: Api, request: HttpRequest) -> Annotated[HttpResponse, CommittedWrites]:
     """Run a transaction, in the JSON form of `peernode txn -`. `keyspace` applies to the checks and writes that name
     none."""
     params, defaults = json_params(request, "txn.commit"), params_of(request, "txn.commit")

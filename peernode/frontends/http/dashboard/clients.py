@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Callable, Sequence
 from functools import partial
-from typing import NotRequired, TypedDict
+from typing import Annotated, NotRequired, TypedDict
 
 import trio
 
@@ -49,7 +49,16 @@ class Listing(TypedDict):
     error: NotRequired[str]
 
 
-async def clients(api: Api, request: HttpRequest) -> HttpResponse:
+class ClientsOverview(TypedDict):
+    locks: Listing | None
+    bridges: Listing | None
+    services: Listing
+    logins: Listing
+    keyspaces: list[str]
+    keys_are_metered: bool
+
+
+async def clients(api: Api, request: HttpRequest) -> Annotated[HttpResponse, ClientsOverview]:
     """Return the held `locks`, registered `services`, running `bridges` and `keyspaces` within the caller's grants,
     and this node's `logins`. A list is null if no grant covers any of it."""
     document = {

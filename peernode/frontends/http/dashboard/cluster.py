@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from contextlib import suppress
+from typing import Annotated
 
 import msgspec
 
@@ -21,6 +22,7 @@ from ....responses import FindingKind, NodeFinding
 from ....text.placement import state_text
 from ..api_adapter import call_for
 from ..messages import HttpRequest, HttpResponse, encode_json
+from .answers import OthersOverview, Overview
 from .grants import keyspace_names, may_read
 from .key_counts import key_counts
 
@@ -44,7 +46,7 @@ class MemberReport(msgspec.Struct, frozen=True):
     shard_counts: ShardCounts = {}
 
 
-async def overview(api: Api, request: HttpRequest) -> HttpResponse:
+async def overview(api: Api, request: HttpRequest) -> Annotated[HttpResponse, Overview]:
     """Return the dashboard's data: `status`, `members`, `roster`, `sync`, `troubles` (problems and how to fix
     them), the names of the `keyspaces`, the `placements` of the sharded ones, and `counts` (for computing rates)."""
     document = {name: await call_for(api, request, method, {}) for name, method in OVERVIEW_METHODS.items()}
@@ -76,7 +78,7 @@ async def overview(api: Api, request: HttpRequest) -> HttpResponse:
     )
 
 
-async def others(api: Api, request: HttpRequest) -> HttpResponse:
+async def others(api: Api, request: HttpRequest) -> Annotated[HttpResponse, OthersOverview]:
     """Return as `troubles` the problems that only other members report, such as a full disk. `reports` has the
     `links` and `problems` of each member that responded, and `key_counts` the size of each keyspace.
 

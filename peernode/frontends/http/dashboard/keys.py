@@ -6,7 +6,7 @@ Both are read through API methods, which check the caller's grants and reach the
 from __future__ import annotations
 
 import re
-from typing import Any
+from typing import Annotated, Any
 
 import trio
 
@@ -20,13 +20,14 @@ from ....api.api import Api
 from ....limits import DASHBOARD_ROWS_MAX, DASHBOARD_SCAN_BYTES_MAX, DASHBOARD_SCANS_MAX
 from ..api_adapter import call_for, params_of
 from ..messages import HttpError, HttpRequest, HttpResponse, encode_json
+from .answers import KeyDetails, PrefixPage
 
 SLASH, SLASH_OR_COLON = re.compile(rb"/"), re.compile(rb"[/:]")
 VERSION_FIELDS = 4
 """The number of fields in the version of a plain value. A counter's version also contains its sum."""
 
 
-async def prefixes(api: Api, request: HttpRequest) -> HttpResponse:
+async def prefixes(api: Api, request: HttpRequest) -> Annotated[HttpResponse, PrefixPage]:
     """List one page of the prefixes that are one level below `prefix`. Pass the response's `next` field as `after`
     until it is null, even if a page is empty."""
     params = params_of(request, "kv.scan") | {"skip_damaged": True}
@@ -61,7 +62,7 @@ def child_prefix(parent: bytes, key: bytes) -> bytes:
     return key[: separator.end()] if separator else b""
 
 
-async def key_details(api: Api, request: HttpRequest) -> HttpResponse:
+async def key_details(api: Api, request: HttpRequest) -> Annotated[HttpResponse, KeyDetails]:
     """Return a key as `kv.get` does, with its keyspace's `policy` and its `type`: string, counter, hash, set or zset.
     A collection has its first `members` instead of a value, and no version if it is too large to compare."""
     params = params_of(request, "kv.get")

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections import Counter, defaultdict
 from contextlib import suppress
+from typing import Annotated
 
 import trio
 
@@ -24,12 +25,13 @@ from ....features.surveys import metered_names
 from ....limits import DASHBOARD_ROWS_MAX
 from ....text.leaves import Leaf, LeafBridge, leaf_remarks, leaf_state
 from ..messages import HttpError, HttpRequest, HttpResponse, encode_json
+from .answers import LeavesOverview
 from .bridges import request_reports
 from .grants import may_read
 from .site_copies import site_copies
 
 
-async def leaves(api: Api, request: HttpRequest) -> HttpResponse:
+async def leaves(api: Api, request: HttpRequest) -> Annotated[HttpResponse, LeavesOverview]:
     """Return the `total` of leaves, their `counts` by state, how many need `attention`, how many are `connected` to
     each member, and the summaries of their `copies`. The old identities of replaced leaves are left out.
 
