@@ -163,7 +163,8 @@ class RedisReader:
         """Yield a collection in parts, of which the first replaces what an earlier import has left."""
         if (ttl_ms := self._server.pttl(key)) == NO_KEY:
             return
-        expires_s, numbers, cursor = time.monotonic() + ttl_ms / 1000, count(1), None
+        expires_s = time.monotonic() + ttl_ms / 1000
+        numbers, cursor = count(1), None
         while cursor != 0:
             cursor, members = self._read_members(key, kind, cursor or 0)
             problems = {member: member_problem(kind, member) for member in members}

@@ -52,7 +52,7 @@ def test_options_of_run_are_grouped(cli: Shell) -> None:
     sections = dict(re.findall(r"^(\w.*):\n((?:  .*\n)+)", cli("run", "--help").out.decode(), re.MULTILINE))
 
     assert "  --redis-db " in sections["Redis"] and "  --seed " in sections["Joining a cluster"]
-    assert re.findall(r"^  (-.*?)  ", sections["Other options"], re.MULTILINE) == ["-h, --help"]
+    assert re.findall(r"--[\w-]+", sections["Other options"]) == ["--help"]
 
 
 def test_no_command_shows_the_help_on_stderr(cli: Shell) -> None:
