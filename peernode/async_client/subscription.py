@@ -14,7 +14,7 @@ from typing import Self
 import anyio
 from anyio.lowlevel import checkpoint
 
-from ..client.answers import Change, Event, Member, Notice, Place
+from ..client.answers import Change, Event, Notice, Place
 from ..client.calls import requests
 from ..client.calls.requests import Bytes
 from ..client.errors import NoDaemon, PeernodeError, disconnected_error
@@ -26,6 +26,7 @@ from ..client.transport.reconnect import (
     warn_if_single_member,
 )
 from ..client.transport.resume_state import EventResumeState, ResumeState, WatchResumeState
+from ..responses import Member
 from ..system.boot_clock import boot_time_s
 from .connection import AsyncChannel
 

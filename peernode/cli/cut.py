@@ -12,10 +12,10 @@ from collections.abc import Iterator, Sequence
 from typing import Any
 
 from ..client import Client, Item, NotAllowed, NotFound, PeernodeError
-from ..client.answers import Keyspace
 from ..client.blobs import split_value
 from ..client.calls.requests import RpcRequest
 from ..client.transport.channel import Channel
+from ..responses import Keyspace
 from .formats.directory import Skipped
 from .formats.jsonl import BlobKey
 from .transfer_summary import TransferSummary

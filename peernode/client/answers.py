@@ -1,86 +1,13 @@
 """The result types of client calls.
 
-Entries and events are named tuples. All other results are dicts, described by `TypedDict` classes for editors and
-type checkers; a newer daemon may send additional fields. Times are in milliseconds. Fields ending in `at_ms` or
+Entries and events are named tuples. All other results are dicts, which peernode/responses.py describes; a newer
+daemon may send additional fields. Times are in milliseconds. Fields ending in `at_ms` or
 `since_ms` are Unix timestamps.
 """
 
 import json
 from collections.abc import Callable, Iterable
 from typing import TYPE_CHECKING, Any, Literal, NamedTuple, TypeVar
-
-from ..responses import (
-    CacheStats,
-    Clock,
-    Committed,
-    Conflicts,
-    Forced,
-    Health,
-    HistoryRecord,
-    Info,
-    Key,
-    KeyLocation,
-    Keyspace,
-    KeyspacePlacement,
-    Member,
-    MemberState,
-    Participant,
-    PlacementMember,
-    Primary,
-    Recovery,
-    RosterMember,
-    Seen,
-    ServiceInstance,
-    ShardPlacement,
-    Sibling,
-    Status,
-    SyncPeer,
-    SyncStatus,
-    TransactionStatus,
-    Undecided,
-    Voter,
-)
-
-__all__ = [
-    "CacheStats",
-    "Cached",
-    "Change",
-    "Clock",
-    "Committed",
-    "Conflicts",
-    "Erasure",
-    "Event",
-    "Forced",
-    "Health",
-    "HistoryRecord",
-    "Info",
-    "Item",
-    "Key",
-    "KeyLocation",
-    "Keyspace",
-    "KeyspacePlacement",
-    "Member",
-    "MemberState",
-    "NearStats",
-    "Notice",
-    "Participant",
-    "Place",
-    "PlacementMember",
-    "Primary",
-    "Recovery",
-    "Reply",
-    "RosterMember",
-    "Seen",
-    "ServiceInstance",
-    "ShardPlacement",
-    "Sibling",
-    "Status",
-    "SyncPeer",
-    "SyncStatus",
-    "TransactionStatus",
-    "Undecided",
-    "Voter",
-]
 
 
 class Erasure(NamedTuple):

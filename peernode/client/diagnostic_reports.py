@@ -14,7 +14,7 @@ from ..method_table import REPORT_TOPIC
 from .calls.requests import server_timeout_ms
 
 if TYPE_CHECKING:
-    from .answers import Member
+    from ..responses import Member
     from .blocking import Client
 
 

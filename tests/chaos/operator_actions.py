@@ -13,7 +13,7 @@ from collections.abc import Callable, Iterator, Mapping
 from functools import partial
 
 from peernode.client import Client, PeernodeError
-from peernode.client.answers import Keyspace
+from peernode.responses import Keyspace
 
 from .coordinated_clients import BANK, VAULT
 

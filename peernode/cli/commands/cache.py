@@ -6,8 +6,8 @@ from os import fsencode
 
 import click
 
-from ...client.answers import CacheStats
 from ...client.limits import REQUEST_BYTES_MAX
+from ...responses import CacheStats
 from ...text.json_bytes import as_json
 from ..global_options import Context, Duration, client_command, plain_group
 from .kv_crud import read_value

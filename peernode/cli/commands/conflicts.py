@@ -27,7 +27,7 @@ from ..transfer_summary import TransferSummary
 from .kv_crud import KEYSPACE, read_value, sibling_json, value_cell
 
 if TYPE_CHECKING:
-    from ...client.answers import Sibling, Undecided
+    from ...responses import Sibling, Undecided
 
 READ_ATTEMPTS_MAX = 5
 """The maximum number of attempts to read a large collection that keeps being replaced during the read."""

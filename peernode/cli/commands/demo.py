@@ -22,7 +22,8 @@ from typing import Any, TypeVar
 import click
 
 from ...client import Client, Conflict, PeernodeError, Transaction
-from ...client.answers import Item, Member, Status
+from ...client.answers import Item
+from ...responses import Member, Status
 from ...sandbox import launch
 from ...sandbox.cluster import SHUTDOWN_TIMEOUT_S
 from ...sandbox.node import SandboxNode

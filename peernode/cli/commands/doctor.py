@@ -12,11 +12,10 @@ from typing import Literal, NamedTuple, TypedDict
 from peernode.protocol.membership.aliases import host_of, is_private
 
 from ...client import Client
-from ...client.answers import Member
 from ...client.diagnostic_reports import collect_reports, missing_report_reason
 from ...client.errors import PeernodeError
 from ...net.advertise_hint import private_address_hint
-from ...responses import NodeFinding, ProbeReport
+from ...responses import Member, NodeFinding, ProbeReport
 from ..global_options import Context, client_command
 from ..output import EXIT_DEGRADED, one_line
 from ..topology import MemberReports, Topology, TopologyView, describe, make_finding

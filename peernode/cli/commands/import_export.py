@@ -17,12 +17,11 @@ from unicodedata import normalize
 import click
 
 from ...client import Client, Conflict, Item, NewItem, PeernodeError
-from ...client.answers import Keyspace
 from ...client.blobs import Blobs
 from ...client.bulk import limit_error, put_batches
 from ...client.calls.requests import RpcRequest
 from ...client.transport.channel import Channel
-from ...responses import StoreInfo
+from ...responses import Keyspace, StoreInfo
 from ...text.url_passwords import without_passwords
 from .. import argument_parsers
 from ..blob_transfer import BlobLoader, KeyInterceptor, KeyspaceSaver

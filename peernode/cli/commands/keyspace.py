@@ -7,7 +7,7 @@ import os
 import click
 
 from ...client import Conflict
-from ...client.answers import Keyspace, Voter
+from ...responses import Keyspace, Voter
 from ...text.placement import short_list, state_text
 from ...text.point_in_time import format_time
 from .. import argument_parsers

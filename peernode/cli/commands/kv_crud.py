@@ -29,7 +29,7 @@ from ..history_notices import NO_HISTORY, keeps_history, report_history
 from ..output import iso_time, one_line, printable
 
 if TYPE_CHECKING:
-    from ...client.answers import Sibling
+    from ...responses import Sibling
 
 KEYSPACE = click.option(
     "-k",

@@ -12,8 +12,8 @@ from typing import Any
 
 import click
 
-from ...client.answers import Member, RosterMember
 from ...client.errors import NoDaemon, NotAllowed, PeernodeError, TimedOut
+from ...responses import Member, RosterMember
 from ...system import daemon_registry
 from ...text.leaves import Leaf
 from ...text.pasted_input import as_utf8

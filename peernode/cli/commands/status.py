@@ -7,9 +7,8 @@ from contextlib import suppress
 
 import click
 
-from ...client.answers import Clock
 from ...client.errors import NoDaemon, PeernodeError, TimedOut
-from ...responses import ConditionsStatus, LeafStatus, OkToStop
+from ...responses import Clock, ConditionsStatus, LeafStatus, OkToStop
 from ...system.python_build import ADVICE
 from ...text.site_warning import site_warning
 from ..global_options import Context, Duration, client_command

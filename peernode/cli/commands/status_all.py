@@ -8,9 +8,9 @@ from typing import Any
 
 from ...activity_reports import MetricsReport
 from ...client import Client
-from ...client.answers import Member
 from ...client.diagnostic_reports import collect_replies, missing_report_reason
 from ...client.errors import PeernodeError
+from ...responses import Member
 from ..output import Output, format_age, one_line
 
 COLUMNS = ("NAME", "STATE", "VERSION", "UP", "KEYS", "DIGEST", "DISK", "BEHIND", "WRONG")

@@ -14,9 +14,8 @@ from typing import Any
 import click
 
 from ...client import Client
-from ...client.answers import SyncPeer
 from ...limits import BRIDGE_ANSWER_S
-from ...responses import SyncStatus
+from ...responses import SyncPeer, SyncStatus
 from ...text.json_bytes import jsonable
 from ...text.progress import progress_text, size_text
 from ..completion import KEYS

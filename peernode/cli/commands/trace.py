@@ -10,9 +10,9 @@ from typing import TypedDict
 import click
 
 from ...activity_reports import KeyTrace, TraceStep, Write
-from ...client.answers import Member
 from ...client.diagnostic_reports import collect_reports, missing_report_reason
 from ...client.errors import NotFound, PeernodeError
+from ...responses import Member
 from ...text.json_bytes import jsonable
 from ...text.point_in_time import format_time
 from .. import argument_parsers

@@ -12,7 +12,7 @@ import click
 
 from ...child_command import run_to_completion
 from ...client import Client, NoDaemon, PeernodeError, TimedOut
-from ...client.answers import RosterMember
+from ...responses import RosterMember
 from ...text.leaves import Leaf
 from ...text.point_in_time import format_time
 from ..global_options import ClientCommand, Context, Duration, client_command

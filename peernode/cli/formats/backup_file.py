@@ -33,9 +33,8 @@ from shlex import quote
 from typing import Any, BinaryIO
 
 from ...client import PeernodeError
-from ...client.answers import Keyspace
 from ...client.bulk import limit_error
-from ...responses import StoreInfo
+from ...responses import Keyspace, StoreInfo
 from ..output import to_safe_json
 from .directory import Skipped
 from .jsonl import (

@@ -4,7 +4,17 @@ from collections.abc import Iterable, Mapping
 from operator import itemgetter
 from typing import cast
 
-from ..answers import Health, Info, KeyLocation, Keyspace, Member, Primary, RosterMember, Status, SyncStatus
+from ...responses import (
+    Health,
+    Info,
+    KeyLocation,
+    Keyspace,
+    Member,
+    Primary,
+    RosterMember,
+    Status,
+    SyncStatus,
+)
 from . import requests
 from .decorator import ClientCall
 from .requests import RpcRequest, no_result, server_timeout_ms

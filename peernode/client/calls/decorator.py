@@ -2,20 +2,24 @@
 
 A call that takes one round trip is written once, as a method that builds the `RpcRequest`. `with_calls` adds the
 code that sends it.
+
+A longer call is written once as *steps*: a generator that yields what a method of the client returns, and is sent its
+result. For the blocking client, the two are the same. For the async client, the yielded value is awaited.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Coroutine
+from collections.abc import Callable, Coroutine, Generator
 from functools import wraps
 from typing import TYPE_CHECKING, Any, Concatenate, Generic, ParamSpec, TypeVar, get_args, overload
 
-from ..errors import NotFound
+from ..errors import NotFound, PeernodeError
 from .requests import RpcRequest, T
 
 P = ParamSpec("P")
 ClientType = TypeVar("ClientType", bound=type)
-RequestBuilder = Callable[..., RpcRequest[Any]]
+RequestBuilder = Callable[..., Any]
+Steps = Generator[object, Any, T]
 
 
 class BlockingCaller:
@@ -34,7 +38,7 @@ class ClientCall(Generic[P, T]):
 
     def __init__(self, build_request: Callable[Concatenate[Any, P], RpcRequest[T]]) -> None:
         self.build_request: RequestBuilder = build_request
-        (result,) = get_args(build_request.__annotations__["return"])
+        *_, result = get_args(build_request.__annotations__["return"])
         # Make `help()` show the result type instead of `RpcRequest[T]`.
         build_request.__annotations__["return"] = None if result is type(None) else result
 
@@ -49,6 +53,41 @@ class ClientCall(Generic[P, T]):
         def __get__(self, client: object, _: type) -> Any: ...
 
 
+class ClientSteps(ClientCall[P, T]):
+    """Decorator for a method that is written as steps. `with_calls` replaces it with a method that runs them."""
+
+    def __init__(self, steps: Callable[Concatenate[Any, P], Steps[T]]) -> None:
+        builder: RequestBuilder = steps
+        super().__init__(builder)
+
+
+def run_steps(steps: Steps[T]) -> T:
+    """Run steps whose client is the blocking one."""
+    result: Any = None
+    try:
+        while True:
+            result = steps.send(result)
+    except StopIteration as stop:
+        value: T = stop.value
+        return value
+
+
+async def await_steps(steps: Steps[T]) -> T:
+    """Run steps whose client is the async one."""
+    resume: Callable[[Any], Any] = steps.send
+    result = None
+    while True:
+        try:
+            pending = resume(result)
+        except StopIteration as stop:
+            value: T = stop.value
+            return value
+        try:
+            resume, result = steps.send, await pending
+        except PeernodeError as error:
+            resume, result = steps.throw, error
+
+
 def with_calls(client: ClientType) -> ClientType:
     """Add a method to the class `client` for each `ClientCall` that it inherits.
 
@@ -58,14 +97,19 @@ def with_calls(client: ClientType) -> ClientType:
     for base in client.__mro__[1:]:
         for name, call in vars(base).items():
             if isinstance(call, ClientCall):
-                method = wraps(call.build_request)(wrapper := make_method(call.build_request))
+                method = wraps(call.build_request)(wrapper := make_method(call))
                 wrapper.__code__ = wrapper.__code__.replace(co_name=name)  # for tracebacks
                 method.__qualname__ = f"{client.__name__}.{name}"
                 setattr(client, name, method)
     return client
 
 
-def make_blocking_method(build_request: RequestBuilder) -> Callable[..., Any]:
+def make_blocking_method(call: ClientCall[..., Any]) -> Callable[..., Any]:
+    build_request = call.build_request
+
+    def run(self: Any, /, *args: Any, **kwargs: Any) -> Any:
+        return run_steps(build_request(self, *args, **kwargs))
+
     def method(self: Any, /, *args: Any, **kwargs: Any) -> Any:
         request = build_request(self, *args, **kwargs)
         try:
@@ -75,10 +119,15 @@ def make_blocking_method(build_request: RequestBuilder) -> Callable[..., Any]:
                 raise
             return request.if_missing()
 
-    return method
+    return run if isinstance(call, ClientSteps) else method
 
 
-def make_async_method(build_request: RequestBuilder) -> Callable[..., Any]:
+def make_async_method(call: ClientCall[..., Any]) -> Callable[..., Any]:
+    build_request = call.build_request
+
+    async def run(self: Any, /, *args: Any, **kwargs: Any) -> Any:
+        return await await_steps(build_request(self, *args, **kwargs))
+
     async def method(self: Any, /, *args: Any, **kwargs: Any) -> Any:
         request = build_request(self, *args, **kwargs)
         try:
@@ -88,4 +137,4 @@ def make_async_method(build_request: RequestBuilder) -> Callable[..., Any]:
                 raise
             return request.if_missing()
 
-    return method
+    return run if isinstance(call, ClientSteps) else method

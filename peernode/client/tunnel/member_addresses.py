@@ -11,7 +11,7 @@ from ...limits import MEMBERS_RETRY_S
 from ...net.address import STREAM_ERRORS
 from ...net.tcp_info import while_acknowledged
 from ...net.tls_stream import TlsStream
-from ..answers import Member
+from ...responses import Member
 from ..calls import requests
 from ..errors import NotAllowed, PeernodeError
 from ..transport.login import Password

@@ -14,7 +14,7 @@ import pytest
 from peernode.cli.formats.backup_file import BackupWriter, has_valid_checksum, read_backup
 from peernode.cli.formats.jsonl import CollectionPart, ExportedMember, encode_item
 from peernode.client import Item, NewItem, PeernodeError
-from peernode.client.answers import Status
+from peernode.responses import Status
 
 from ...waiting import DEADLINE_S
 

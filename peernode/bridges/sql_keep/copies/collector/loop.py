@@ -14,8 +14,9 @@ from pathlib import Path
 
 from .....bridge_reports import KEEP_TOPIC, RECEIVES, Report
 from .....client import PeernodeError
-from .....client.answers import Event, Keyspace
+from .....client.answers import Event
 from .....client.many_keyspaces import ThreadClient, WatchGroup
+from .....responses import Keyspace
 from .....system.resource_limits import files_max, raise_file_limit
 from .....text.terminal import elide
 from ....main_loop import Bridge, already_replicating_error, invalid_error, shortened
