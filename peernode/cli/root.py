@@ -80,6 +80,7 @@ HELP_SECTIONS: dict[str, dict[str, tuple[str, str]]] = {
     },
     "Built on top of the daemon": {
         "lock": ("lock", "Hold a cluster-wide lock while a command runs"),
+        "queue": ("queue", "Enqueue background jobs, or run a command for each"),
         "register": ("lock", "Register a service or a key while a command runs"),
         "catalog": ("catalog", "List the instances of services and their health"),
         "files": ("files", "Synchronize a directory across all machines"),

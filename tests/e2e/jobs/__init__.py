@@ -1,0 +1,1 @@
+"""Tests of the job queue, its command and Celery, on real daemons."""
