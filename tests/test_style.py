@@ -302,7 +302,7 @@ def module_name(path: Path) -> str:
 
 
 def test_no_module_is_dead() -> None:
-    """Each module is reached by imports from the command line or the pytest plugin, which uses the client."""
+    """Each module is reached by imports from the command line, the pytest plugin, Celery or Django."""
     paths = {module_name(path): path for path in python_files("protocol", "peernode")}
     commands = {
         f"peernode.cli.commands.{module}" for module in MODULES.values()
@@ -314,6 +314,11 @@ def test_no_module_is_dead() -> None:
     }
     processes = ("peernode.__main__", "peernode.frontends.redis.lua.worker")
     waiting = ["peernode.pytest_plugin", "peernode.testing.keeper_process", *processes, *commands, *methods]
+    waiting += [
+        "peernode.celery",
+        "peernode.django.apps",
+        "peernode.django.management.commands.peernode_worker",
+    ]
     reached: set[str] = set()
     while waiting:
         name = waiting.pop()

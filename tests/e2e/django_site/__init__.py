@@ -1,0 +1,1 @@
+"""Tests of `peernode.django`, with a real site on real daemons."""
