@@ -15,10 +15,11 @@ from pathlib import Path
 
 from ..results import median_and_range
 from ..servers import ROOT, kinds
-from . import bulk_cases, client_cases, consensus_cases, history_cases, http_cases
+from . import bulk_cases, client_cases, consensus_cases, history_cases, http_cases, job_cases
 from .lab import ALL_CPU, SERVER_CPU, Case, Lab, Side, servers_cpu_s
 
-CASES = http_cases.CASES | client_cases.CASES | bulk_cases.CASES | consensus_cases.CASES | history_cases.CASES
+GROUPS = http_cases, client_cases, bulk_cases, consensus_cases, history_cases, job_cases
+CASES = {name: case for group in GROUPS for name, case in group.CASES.items()}
 TABLE_HEAD = (
     "| Case | Measure | peernode | Others, and peernode's ratio to each | Aim |\n|---|---|---|---|---|"
 )
