@@ -8,6 +8,7 @@ from pathlib import Path
 
 from peernode import limits as runtime_limits
 from peernode.bridges.files.path_versions import PATH_BYTES_MAX
+from peernode.client.jobs import layout as job_limits
 from peernode.features.leaves import limits as leaf_limits
 from peernode.frontends.redis import lua
 from peernode.frontends.redis.dispatch import QUEUED_MAX
@@ -29,6 +30,7 @@ VALUES = {
     **vars(leaf_limits),
     "BLOB_CHUNKS_MAX": BLOB_CHUNKS_MAX,
     "DATABASE_COUNT": DATABASE_COUNT,
+    **{f"JOB_{name}": value for name, value in vars(job_limits).items()},
     "LUA_MEMORY_BYTES_MAX": lua.MEMORY_BYTES_MAX,
     "MESH_MEMBERS_MAX": Config(name="", address="").mesh_max,
     "PATH_BYTES_MAX": PATH_BYTES_MAX,
