@@ -1,12 +1,20 @@
-"""The URL `peernode://[NODE][/KEYSPACE]`, with which a framework's settings name a daemon on this machine."""
+"""How the backends for frameworks find their daemon, by the URL `peernode://[NODE][/KEYSPACE]`, and wait for it."""
 
+import time
+from collections.abc import Callable
 from functools import cache
 from typing import NamedTuple
 from urllib.parse import unquote, urlsplit
 
+from ..system.boot_clock import monotonic_s
 from .blocking import Client
+from .calls.requests import T
 from .connect import connect_sync
 from .errors import PeernodeError
+from .transport.reconnect import RECONNECT_INTERVAL_S
+
+OUTAGE_WAIT_S = 3.0
+"""For how long a call is repeated. A restart of the daemon takes less."""
 
 
 class Location(NamedTuple):
@@ -30,3 +38,15 @@ def locate(url: str, default_keyspace: str, near: int | None = None) -> Location
 @cache
 def shared_client(node: str, near: int | None) -> Client:
     return connect_sync(node=node or None, lazy=True, near=near)
+
+
+def patiently(call: Callable[[], T]) -> T:
+    """Make a call that may safely be repeated, and repeat it during a short outage."""
+    deadline_s = monotonic_s() + OUTAGE_WAIT_S
+    while True:
+        try:
+            return call()
+        except PeernodeError as error:
+            if not error.retryable or monotonic_s() >= deadline_s:
+                raise
+        time.sleep(RECONNECT_INTERVAL_S)

@@ -18,8 +18,8 @@ from ..client.answers import Item
 from ..client.calls.requests import Level
 from ..client.errors import Conflict, PeernodeError
 from ..client.limits import KEY_BYTES_MAX, TTL_MS_MAX, VALUE_BYTES_MAX
-from ..client.locations import locate
-from .visit import VISIT, patiently
+from ..client.locations import locate, patiently
+from .visit import VISIT
 
 ZLIB_HEADER = b"\x78"
 """The first byte of a compressed value. Neither a number nor a pickle begins with it."""
@@ -96,6 +96,8 @@ class Cache(BaseCache):
     def incr(self, key: str, delta: int = 1, version: int | None = None) -> int:
         if (item := self._read(key, version)) is None:
             raise ValueError(f"Key '{key}' not found")
+        if not isinstance(decode(item.value), int):
+            raise TypeError(f"Key '{key}' is not an integer")
         note_write()
         # If the key expires meanwhile, the new counter must expire too. An increment is never repeated.
         ttl_s = None if item.expires_in_ms is None else max(item.expires_in_ms, 1) / 1000
@@ -117,6 +119,18 @@ class Cache(BaseCache):
     def delete(self, key: str, version: int | None = None) -> bool:
         note_write()
         return patiently(partial(self.node.delete, self._key(key, version), keyspace=self.keyspace))
+
+    def delete_many(self, keys: Iterable[str], version: int | None = None) -> None:
+        calls = [("kv.delete", {"key": self._key(key, version), "keyspace": self.keyspace}) for key in keys]
+
+        def delete_all() -> None:
+            for response in self.node.call_many(calls):
+                if isinstance(response, PeernodeError):
+                    raise response
+
+        if calls:
+            note_write()
+            patiently(delete_all)
 
     def clear(self) -> None:
         """Delete all keys of the keyspace, as the Redis backend does with its database."""

@@ -1,4 +1,4 @@
-"""Lets a visitor read their own writes on any machine, by a session token in a cookie."""
+"""Lets a visitor read their own writes on any machine, by session tokens in cookies."""
 
 from __future__ import annotations
 
@@ -15,12 +15,13 @@ from django.utils.deprecation import MiddlewareMixin
 
 from ..client import Client, PeernodeError
 from .cache import Cache
-from .visit import VISIT, Visit
+from .visit import TOKEN_WAIT_S, VISIT, Visit
 
-COOKIE = "peernode_token"
-COOKIE_AGE_S = 300
-"""How long a visitor's writes are awaited. If they have died with their machine, a new login then works."""
-TOKEN_WAIT_S = 0.25
+RECENT_COOKIE = "peernode_token"
+"""Covers the visitor's last write. Every request waits briefly for it."""
+RECENT_S = 300
+SESSION_COOKIE = "peernode_session_token"
+"""Covers the last write of the session, and lasts as long. Only a request whose session is missing waits for it."""
 SAFE_METHODS = ("GET", "HEAD", "OPTIONS", "TRACE")
 
 
@@ -38,12 +39,12 @@ class ReadYourWrites(MiddlewareMixin):
         raise ImproperlyConfigured("ReadYourWrites needs a cache with the backend peernode.django.Cache")
 
     def process_request(self, request: Any) -> None:
-        VISIT.set(visit := Visit())
-        if token := request.COOKIES.get(COOKIE):
+        VISIT.set(visit := Visit(request.COOKIES.get(SESSION_COOKIE)))
+        if token := request.COOKIES.get(RECENT_COOKIE):
             try:
                 self._node.token(after=token, wait=TOKEN_WAIT_S)
             except PeernodeError as error:
-                visit.awaited_token = token if error.retryable else None
+                visit.is_behind = error.retryable
 
     def process_exception(self, request: Any, error: Exception) -> Any:
         if not (isinstance(error, PeernodeError) and error.retryable) or settings.DEBUG:
@@ -54,14 +55,18 @@ class ReadYourWrites(MiddlewareMixin):
     def process_response(self, request: Any, response: Any) -> Any:
         visit = VISIT.get() or Visit()
         VISIT.set(None)
-        may_have_written = visit.has_written or request.method not in SAFE_METHODS
+        session = response.cookies.get(settings.SESSION_COOKIE_NAME)
+        ages = {} if session is None else {SESSION_COOKIE: session["max-age"]}
         # A token that is still awaited stays, because this node's token would not cover its writes.
-        if may_have_written and visit.awaited_token is None:
-            with suppress(PeernodeError):  # the work is done, so the request must not fail now
+        if (visit.has_written or request.method not in SAFE_METHODS) and not visit.is_behind:
+            ages[RECENT_COOKIE] = RECENT_S
+        with suppress(PeernodeError):  # the work is done, so the request must not fail now
+            token = self._node.token() if ages else ""
+            for name, age_s in ages.items():
                 response.set_cookie(
-                    COOKIE,
-                    self._node.token(),
-                    max_age=COOKIE_AGE_S,
+                    name,
+                    token,
+                    max_age=None if age_s == "" else age_s,
                     path=settings.SESSION_COOKIE_PATH,
                     domain=settings.SESSION_COOKIE_DOMAIN,
                     secure=settings.SESSION_COOKIE_SECURE,

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import time
+from functools import partial
 from importlib import import_module
 from typing import Any
 
@@ -14,8 +15,7 @@ from django.utils.module_loading import import_string
 
 from ..client.jobs.blocking import Queue
 from ..client.jobs.outcomes import Job
-from ..client.locations import locate
-from .visit import patiently
+from ..client.locations import locate, patiently
 
 PACKAGE = "django.tasks" if django.VERSION >= (6,) else "django_tasks"
 base, signals = import_module(f"{PACKAGE}.base"), import_module(f"{PACKAGE}.signals")
@@ -36,11 +36,8 @@ class TaskBackend(BaseTaskBackend):
         result = self._result(task, args, kwargs)  # which checks that the arguments are JSON
         data = json.dumps({"task": task.module_path, "args": result.args, "kwargs": result.kwargs})
         delay_s = task.run_after.timestamp() - time.time() if task.run_after else 0
-        queue = self.queue(task.queue_name)
-        patiently(queue.oldest_s)  # a read waits for the daemon, whereas a repeated `put` could enqueue twice
-        result = self._result(
-            task, args, kwargs, id=queue.put(data, delay=delay_s), enqueued_at=timezone.now()
-        )
+        job_id = patiently(partial(self.queue(task.queue_name).put, data, delay=delay_s))
+        result = self._result(task, args, kwargs, id=job_id, enqueued_at=timezone.now())
         signals.task_enqueued.send(type(self), task_result=result)
         return result
 

@@ -45,6 +45,11 @@ def log_in(request, name):
     return HttpResponse(name)
 
 
+def visit(request):
+    request.session["visits"] = request.session.get("visits", 0) + 1
+    return HttpResponse(request.session.get("user", "anonymous"))
+
+
 def log_out(request):
     request.session.flush()
     return HttpResponse()
@@ -71,6 +76,7 @@ async def record(context, name):
 urlpatterns = [
     path("login/<name>", log_in),
     path("logout", log_out),
+    path("visit", visit),
     path("user", lambda request: HttpResponse(request.session.get("user", "anonymous"))),
     path("page/<int:size>", page),
     path("count/<name>", count),

@@ -109,21 +109,37 @@ def test_a_task_runs_on_another_machine(members):
 
 
 def test_no_outage_logs_a_visitor_out(members):
-    """A request fails while the daemon is down, or while the session is only on a machine that is cut off."""
+    """A request fails while the daemon is down, or while the session is only on a machine that is cut off.
+
+    A session that has ended stays so, although that machine writes it again.
+    """
     a, b, c = members
-    visitor, other = Visitor(), Visitor()
+    visitor, other, leaving, stolen = (Visitor() for _ in range(4))
     assert visitor.get(b, "/login/ada") == b"ada"
     b.terminate()
     assert visitor.get(b, "/user") == 503
     b.start(listen=b.address)
     assert visitor.get(b, "/user") == b"ada"
+    assert leaving.get(a, "/login/eve") == leaving.get(b, "/user") == b"eve"
+    stolen.cookies = leaving.cookies.copy()
     cut(b, a, c)
     for member in (a, c):
         cut(member, b)
     assert other.get(b, "/login/bob") == other.get(b, "/user") == b"bob"
-    assert other.get(a, "/user") == 503
     del other.cookies["peernode_token"]  # it has expired
-    assert other.get(a, "/user") == b"anonymous"
+    assert other.get(a, "/visit") == 503
+    leaving.get(a, "/logout")
+    assert stolen.get(b, "/visit") == b"eve"
     for member in members:
         cut(member)
     wait_until(lambda: other.get(a, "/user") == b"bob")
+    wait_until(lambda: stolen.get(b, "/user") == stolen.get(a, "/user") == b"anonymous")
+
+
+def test_a_token_of_another_cluster_locks_no_visitor_out(members, daemons):
+    """All members confirm that the session does not exist."""
+    visitor = Visitor()
+    with daemons("other").start().connect() as node:
+        node.put("key", "value")
+        visitor.cookies = {"sessionid": "x" * 32, "peernode_session_token": f'"{node.token()}"'}
+    wait_until(lambda: visitor.get(members[0], "/user") == b"anonymous")
