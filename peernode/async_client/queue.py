@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Awaitable, Callable
 
 import anyio
@@ -58,7 +59,7 @@ class AsyncQueue(Operations, AsyncCaller):
                 await await_steps(tasks.worker.leave())
 
     def stop(self) -> None:
-        """Make `work` of this object return after its current jobs."""
+        """Make `work` of this object return after its current jobs, and at once in future."""
         self._is_stopped = True
         for tasks in self._workers:
             tasks.worker.is_done = True
@@ -120,6 +121,10 @@ class TaskWorker:
                 await result
         except Exception as error:  # noqa: BLE001 - any failure of the application is a try
             return log_failure(job, error)
+        except asyncio.CancelledError as error:
+            if (task := asyncio.current_task()) is None or task.cancelling():
+                raise
+            return log_failure(job, error)  # the handler has awaited something else that was cancelled
         except SystemExit as error:  # without a try, the job would end every worker for ever
             self.worker.finish(job, log_failure(job, error))
             raise

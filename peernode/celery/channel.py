@@ -19,7 +19,8 @@ from ..client import Client, Events, NoDaemon, PeernodeError
 from ..client.jobs.outcomes import End, Job, Outcome, Rules
 from ..client.jobs.store import QueueStore
 from ..client.jobs.threads import ThreadedWorker
-from ..client.jobs.worker import BATCH_JOBS_MAX, log_failure
+from ..client.jobs.worker import BATCH_JOBS_MAX, is_passing, log_failure
+from ..client.locations import patiently
 
 Message = dict[str, Any]
 
@@ -107,7 +108,14 @@ class Channel(virtual.Channel):
         eta = message["headers"].get("eta")
         due = datetime.fromisoformat(eta) if isinstance(eta, str) else None
         delay_s = (due - datetime.now(UTC)).total_seconds() if due and due.tzinfo else 0
-        self._node.queue(queue, keyspace=self._keyspace).put(dumps(message), delay=delay_s)
+        try:
+            patiently(
+                partial(self._node.queue(queue, keyspace=self._keyspace).put, dumps(message), delay=delay_s)
+            )
+        except PeernodeError as error:
+            if not is_passing(error):
+                raise
+            raise ConnectionError(error.message) from error  # kombu retries, and raises `OperationalError`
 
     def _is_broadcast(self, exchange: str) -> bool:
         return bool(exchange) and (

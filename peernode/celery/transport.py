@@ -11,11 +11,14 @@ from typing import Any
 
 from kombu.transport import virtual
 
-from ..client.errors import NoDaemon, TimedOut, UnknownOutcome
+from ..client.errors import NoDaemon, TimedOut
 from ..client.locations import locate
 from ..system.boot_clock import monotonic_s
 from ..version import VERSION
 from .channel import Channel
+
+DELIVERY_S = 0.01
+"""The time after which the event loop gets a turn, to shut down. The pool `solo` runs a task during its delivery."""
 
 
 class Transport(virtual.Transport):
@@ -27,7 +30,7 @@ class Transport(virtual.Transport):
     implements = virtual.Transport.implements.extend(
         asynchronous=True, exchange_type=frozenset(("direct", "topic", "fanout"))
     )
-    connection_errors = (*virtual.Transport.connection_errors, NoDaemon, TimedOut, UnknownOutcome)
+    connection_errors = (*virtual.Transport.connection_errors, ConnectionError, NoDaemon, TimedOut)
 
     def __init__(self, client: Any, **options: Any) -> None:
         super().__init__(client, **options)
@@ -62,7 +65,7 @@ class Transport(virtual.Transport):
         return self._pipe[0]
 
     def register_with_event_loop(self, connection: Any, loop: Any) -> None:
-        loop.add_reader(self._reader.fileno(), self._deliver_all)
+        loop.add_reader(self._reader.fileno(), self._deliver_some)
 
     def drain_events(self, connection: Any, timeout: float | None = None) -> None:
         """Deliver one message, or raise `TimeoutError`."""
@@ -74,10 +77,13 @@ class Transport(virtual.Transport):
                 raise TimeoutError
             self._reader.read(4096)
 
-    def _deliver_all(self) -> None:
+    def _deliver_some(self) -> None:
         self._reader.read(4096)
+        until_s = monotonic_s() + DELIVERY_S
         while self._deliver_one():
-            pass
+            if monotonic_s() >= until_s:
+                self.wake()
+                return
 
     def _deliver_one(self) -> bool:
         """Deliver a message, if there is one. The queues take turns."""

@@ -29,9 +29,7 @@ from ..output import format_age, one_line, printable
 
 COUNT_MAX = 100_000
 """The number at which `ls` stops counting, so that it answers quickly."""
-KEYSPACE = click.option(
-    "--keyspace", default="jobs", metavar="NAME", help="The queue's keyspace. Default: jobs."
-)
+KEYSPACE = click.option("--keyspace", default="jobs", metavar="NAME", help="The queue's keyspace.")
 NAME = click.argument("name")
 
 

@@ -59,7 +59,9 @@ class Queue(Operations, BlockingCaller):
                 pace.on_start(job)
                 try:
                     outcome = run_handler(handle, job)
-                except SystemExit as error:  # without a try, the job would end every worker for ever
+                except KeyboardInterrupt:
+                    raise
+                except BaseException as error:  # without a try, the job would end every worker for ever
                     outcome = log_failure(job, error)
                     raise
                 finally:
@@ -70,7 +72,7 @@ class Queue(Operations, BlockingCaller):
             threads.close()
 
     def stop(self) -> None:
-        """Make `work` of this object return after its current job. A handler or a signal handler may call this."""
+        """Make `work` of this object return after its current job, and at once in future. It is signal-safe."""
         self._is_stopped = True
         for bell in self._bells.copy():
             bell.ring()

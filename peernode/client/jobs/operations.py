@@ -94,7 +94,7 @@ class Operations:
                 return self._add(transaction, data, delay_s)
             return None
 
-        yield from self._store.prepare()
+        yield from self._store.prepare(creates=True)
         return (yield from self._transact(add) if transaction is None else add(transaction))
 
     def _use_name(self, transaction: TransactionBuffer, name: bytes, remember_s: float) -> Steps[bool]:
@@ -124,7 +124,7 @@ class Operations:
             return [self._add(transaction, data, delay_s) for data in batch]
 
         for batch in batches(map(checked_data, items)):
-            yield from self._store.prepare()
+            yield from self._store.prepare(creates=True)
             job_ids += yield node.transact(self._store.keyspace, partial(add, batch), wait=node.timeout_s)
         return job_ids
 

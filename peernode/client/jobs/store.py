@@ -71,6 +71,7 @@ class Page(NamedTuple):
 class DaemonFacts:
     """What a client has learned from its daemon, for all queues of one keyspace."""
 
+    has_keyspace: bool = False
     asked_s: float = -inf
     offset_s: float = 0.0
     """Cluster time minus the boot clock."""
@@ -94,14 +95,18 @@ class QueueStore:
         self.prefix = name.encode(errors="surrogateescape") + b"/"
         is_valid = name and "/" not in name and len(self.prefix) <= NAME_BYTES_MAX + 1
         require(is_valid, f"a queue's name has 1 to {NAME_BYTES_MAX} bytes and no slash, unlike {name!r}")
-        require(keyspace != "default", "a queue needs a coordinated keyspace, so it cannot be in `default`")
+        is_reserved = keyspace == "default" or keyspace.partition("/")[0] == "redis"
+        require(
+            not is_reserved, f"a queue would make {keyspace!r} coordinated, but other clients use it as lww"
+        )
         self.facts = FACTS.setdefault(node, {}).setdefault(keyspace, DaemonFacts())
 
-    def prepare(self) -> Steps[None]:
-        """Create the keyspace on first use, and learn the cluster time, which `now_us` needs."""
+    def prepare(self, *, creates: bool = False) -> Steps[None]:
+        """Learn the cluster time, which `now_us` needs. Create the keyspace if it is `jobs`, or with `creates`."""
         facts = self.facts
-        if facts.asked_s == -inf:
+        if not facts.has_keyspace and (creates or self.keyspace == "jobs"):
             yield self.node.create_keyspace(self.keyspace, "coordinated")
+            facts.has_keyspace = True
         if boot_time_s() > facts.asked_s + CLOCK_AGE_S_MAX:
             info = yield self.node.call("api.info")
             facts.offset_s = info["time_ms"] / 1000 - boot_time_s()

@@ -145,7 +145,7 @@ class Worker:
         return pause_s
 
     def _step(self) -> Steps[float]:
-        yield from self._store.prepare()
+        yield from self._store.prepare(creates=True)
         self._end_overdue_jobs()
         now_s, ended = boot_time_s(), self._first_ended()
         commit_s = min(self._renew_s, ended[0].at_s + BATCH_S if ended else inf)

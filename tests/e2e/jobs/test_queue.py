@@ -1,5 +1,6 @@
 """A job runs at least once or ends in the failed list. Each case runs with the blocking and the async clients."""
 
+import asyncio
 import json
 import os
 import signal
@@ -186,6 +187,8 @@ def test_bad_input_is_refused(node, name):
             lambda: node.queue("a/b"),
             lambda: node.queue(""),
             lambda: node.queue(name, keyspace="default"),
+            lambda: node.queue(name, keyspace="redis/1"),
+            lambda: node.queue(name, keyspace="typo").purge(),
             lambda: queue.put({}),
             lambda: queue.put("1", delay=float("nan")),
             lambda: queue.put("1", once=""),
@@ -244,6 +247,22 @@ def test_async_handlers_run_together_and_are_cancelled(daemon, node, name, anyio
     anyio.run(main, backend=anyio_backend)
     assert [job.data for job in node.queue(name).failed()] == [b"hangs"]
     assert drain(node.queue(name)) == [b"cancelled"]
+
+
+def test_a_stray_cancellation_is_a_try(daemon, node, name):
+    """An asyncio handler awaits a task that it has cancelled."""
+
+    async def handle(job):
+        (task := asyncio.create_task(asyncio.Event().wait())).cancel()
+        await task
+
+    async def main():
+        async with peernode.connect(daemon.directory / "sock", timeout_s=DEADLINE_S) as client:
+            await client.queue(name).work(handle, tries=2, backoff=0, until_empty=True)
+
+    node.queue(name).put("1")
+    asyncio.run(main())
+    assert [job.tries for job in node.queue(name).failed()] == [2]
 
 
 def test_a_lease_renews_until_its_worker_is_killed(daemon, node, name):
