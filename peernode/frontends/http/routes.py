@@ -29,6 +29,7 @@ from .json_forms import SCHEMA_REFERENCE, json_schemas
 from .messages import BYTES, EVENTS, JSON, PROBLEM, TEXT, HttpRequest, HttpResponse, encode_json
 
 KEY = "{key}"
+Handler = Callable[[Api, HttpRequest], Awaitable[HttpResponse]]
 
 
 class HttpRoute(NamedTuple):
@@ -44,7 +45,7 @@ class HttpRoute(NamedTuple):
 
     verb: str
     path: str
-    handler: Callable[[Api, HttpRequest], Awaitable[HttpResponse]]
+    handler: Handler
     media_type: str = JSON
     method: str = ""
     query: tuple[str, ...] = ()
@@ -78,6 +79,15 @@ BY_METHOD = ()
 """The needs of a route that touches only what its API method has checked."""
 WRITE_PARAMS = ("keyspace", "acks", "acks_wait_ms", "after", "history")
 PAGE_PARAMS = ("keyspace", "prefix", "after", "limit")
+
+
+def method_route(
+    verb: str, path: str, handler: Handler, method: str, query: tuple[str, ...] = (), **fields: Any
+) -> HttpRoute:
+    """Return the route of a handler that calls `method`. Unless `fields` has `needs`, that method checks access."""
+    return HttpRoute(verb, path, handler, method=method, query=query, needs=BY_METHOD)._replace(**fields)
+
+
 RPC_ROUTE = HttpRoute("POST", "/v1/rpc/{method}", rpc_routes.rpc, body_type=JSON, needs=BY_METHOD)
 ROUTES = (
     HttpRoute("GET", "/", assets.page, assets.HTML, needs=page_needs),
@@ -88,24 +98,8 @@ ROUTES = (
     HttpRoute("GET", "/v1/overview/others", cluster.others, query=("ask",), needs=STATUS),
     HttpRoute("GET", "/v1/overview/leaves", leaves.leaves, query=("prefix", "search"), needs=STATUS),
     HttpRoute("GET", "/v1/overview/clients", clients.clients, needs=page_needs),
-    HttpRoute(
-        "GET",
-        "/v1/overview/prefixes",
-        keys.prefixes,
-        JSON,
-        "kv.scan",
-        ("keyspace", "prefix", "after"),
-        needs=BY_METHOD,
-    ),
-    HttpRoute(
-        "GET",
-        "/v1/overview/key",
-        keys.key_details,
-        JSON,
-        "kv.get",
-        ("keyspace", "key", "after"),
-        needs=BY_METHOD,
-    ),
+    method_route("GET", "/v1/overview/prefixes", keys.prefixes, "kv.scan", ("keyspace", "prefix", "after")),
+    method_route("GET", "/v1/overview/key", keys.key_details, "kv.get", ("keyspace", "key", "after")),
     HttpRoute("GET", "/livez", node_status.livez, TEXT, is_probe=True, needs=()),
     HttpRoute("GET", "/readyz", node_status.readyz, TEXT, query=("reads",), is_probe=True, needs=()),
     HttpRoute("GET", "/metrics", metrics.metrics, TEXT, is_for_metrics=True, needs=STATUS),
@@ -117,124 +111,72 @@ ROUTES = (
     HttpRoute(
         "GET", "/v1/sd/prometheus", node_status.targets, query=("ask",), is_for_metrics=True, needs=STATUS
     ),
-    HttpRoute(
-        "GET", "/v1/catalog", catalog_routes.catalog, JSON, "catalog.list", ("service",), needs=BY_METHOD
-    ),
-    HttpRoute(
+    method_route("GET", "/v1/catalog", catalog_routes.catalog, "catalog.list", ("service",)),
+    method_route(
         "GET",
         "/v1/sd/prometheus/services",
         catalog_routes.service_targets,
-        JSON,
         "catalog.list",
         ("service",),
         is_for_metrics=True,
-        needs=BY_METHOD,
     ),
-    HttpRoute("GET", "/v1/keyspaces", rpc_routes.keyspaces, JSON, "keyspace.list", needs=BY_METHOD),
-    HttpRoute("GET", "/v1/kv", kv_routes.list_keys, JSON, "kv.scan", PAGE_PARAMS, needs=BY_METHOD),
-    HttpRoute(
+    method_route("GET", "/v1/keyspaces", rpc_routes.keyspaces, "keyspace.list"),
+    method_route("GET", "/v1/kv", kv_routes.list_keys, "kv.scan", PAGE_PARAMS),
+    method_route(
         "DELETE",
         "/v1/kv",
         kv_routes.delete_prefix,
-        JSON,
         "kv.delete_prefix",
         ("keyspace", "prefix", "all", "after", "history"),
-        needs=BY_METHOD,
     ),
-    HttpRoute(
-        "GET",
-        "/v1/history",
-        kv_routes.history,
-        JSON,
-        "kv.history",
-        (*PAGE_PARAMS, "key", "since_ms"),
-        needs=BY_METHOD,
+    method_route("GET", "/v1/history", kv_routes.history, "kv.history", (*PAGE_PARAMS, "key", "since_ms")),
+    method_route(
+        "DELETE", "/v1/history", kv_routes.erase, "kv.erase", ("keyspace", "key", "prefix", "after")
     ),
-    HttpRoute(
-        "DELETE",
-        "/v1/history",
-        kv_routes.erase,
-        JSON,
-        "kv.erase",
-        ("keyspace", "key", "prefix", "after"),
-        needs=BY_METHOD,
-    ),
-    HttpRoute(
+    method_route(
         "GET",
         "/v1/kv/{key}",
         kv_routes.get,
-        BYTES,
         "kv.get",
         ("keyspace", "level", "max_lag_ms", "after"),
-        needs=BY_METHOD,
+        media_type=BYTES,
     ),
-    HttpRoute(
-        "PUT", "/v1/kv/{key}", kv_routes.put, JSON, "kv.put", ("ttl", *WRITE_PARAMS), BYTES, needs=key_write
+    method_route(
+        "PUT",
+        "/v1/kv/{key}",
+        kv_routes.put,
+        "kv.put",
+        ("ttl", *WRITE_PARAMS),
+        body_type=BYTES,
+        needs=key_write,
     ),
-    HttpRoute("DELETE", "/v1/kv/{key}", kv_routes.delete, JSON, "kv.delete", WRITE_PARAMS, needs=key_write),
-    HttpRoute(
-        "GET", "/v1/conflicts", kv_routes.conflicts, JSON, "kv.conflicts", PAGE_PARAMS, needs=BY_METHOD
-    ),
-    HttpRoute(
+    method_route("DELETE", "/v1/kv/{key}", kv_routes.delete, "kv.delete", WRITE_PARAMS, needs=key_write),
+    method_route("GET", "/v1/conflicts", kv_routes.conflicts, "kv.conflicts", PAGE_PARAMS),
+    method_route(
         "PUT",
         "/v1/conflicts/{key}",
         kv_routes.resolve,
-        JSON,
         "kv.resolve",
         ("keyspace", "take", "context", "history"),
-        BYTES,
+        body_type=BYTES,
         needs=key_write,
     ),
-    HttpRoute(
+    method_route(
         "GET",
         "/v1/watch",
         streams.watch,
-        EVENTS,
         "kv.watch",
         ("keyspace", "prefix", "changes_only", "from"),
-        needs=BY_METHOD,
+        media_type=EVENTS,
     ),
-    HttpRoute("GET", "/v1/events", streams.events, EVENTS, "event.subscribe", ("pattern",), needs=BY_METHOD),
-    HttpRoute(
-        "POST",
-        "/v1/events",
-        rpc_routes.publish,
-        JSON,
-        "event.publish",
-        ("topic", "acks"),
-        BYTES,
-        needs=BY_METHOD,
+    method_route("GET", "/v1/events", streams.events, "event.subscribe", ("pattern",), media_type=EVENTS),
+    method_route(
+        "POST", "/v1/events", rpc_routes.publish, "event.publish", ("topic", "acks"), body_type=BYTES
     ),
-    HttpRoute(
-        "POST", "/v1/txn", rpc_routes.transact, JSON, "txn.commit", ("keyspace",), JSON, needs=BY_METHOD
-    ),
-    HttpRoute(
-        "GET",
-        "/v1/locks",
-        lock_routes.list_locks,
-        JSON,
-        "kv.scan",
-        ("prefix", "after", "limit"),
-        needs=BY_METHOD,
-    ),
-    HttpRoute(
-        "PUT",
-        "/v1/locks/{name}",
-        lock_routes.acquire_lock,
-        JSON,
-        "lock.renew",
-        ("ttl", "fence", "wait"),
-        needs=BY_METHOD,
-    ),
-    HttpRoute(
-        "DELETE",
-        "/v1/locks/{name}",
-        lock_routes.release_lock,
-        JSON,
-        "lock.release",
-        ("fence",),
-        needs=BY_METHOD,
-    ),
+    method_route("POST", "/v1/txn", rpc_routes.transact, "txn.commit", ("keyspace",), body_type=JSON),
+    method_route("GET", "/v1/locks", lock_routes.list_locks, "kv.scan", ("prefix", "after", "limit")),
+    method_route("PUT", "/v1/locks/{name}", lock_routes.acquire_lock, "lock.renew", ("ttl", "fence", "wait")),
+    method_route("DELETE", "/v1/locks/{name}", lock_routes.release_lock, "lock.release", ("fence",)),
     RPC_ROUTE,
 )
 RPC_METHODS = tuple(
