@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import suppress
 from itertools import accumulate
 from typing import TypeVar
@@ -28,13 +28,29 @@ from ...features.sharding.placement_view import STATES
 from ...limits import METRICS_MEMBERS_MAX
 from ...responses import Status
 from ...system.disk_usage import UNLIMITED_BYTES, disk_usage
-from ...text.leaves import LEAF_STATES, leaf_state
+from ...text.leaves import LEAF_STATES, Leaf, leaf_state
 from .api_adapter import call_for
 from .messages import HttpRequest, HttpResponse
 
 OPEN_METRICS = "application/openmetrics-text"
 Labels = TypeVar("Labels", bound=tuple[str, ...])
 """The values of the labels of one series."""
+LEAF_GAUGES: dict[str, tuple[str, Callable[[Leaf], float | None]]] = {
+    "leaf_away_seconds": ("Time since a leaf's last contact.", lambda leaf: leaf["away_ms"] / 1000),
+    "leaf_problem_seconds": ("How long a site has had any problem.", lambda leaf: leaf["problem_ms"] / 1000),
+    "leaf_other_problem_seconds": (
+        "How long a site has had a problem, apart from absences.",
+        lambda leaf: leaf["other_problem_ms"] / 1000,
+    ),
+    "leaf_current": ("Whether a leaf has been sent every change.", lambda leaf: leaf["current"]),
+    "leaf_cloned": ("Whether two machines use a leaf's identity.", lambda leaf: leaf["cloned"]),
+    "leaf_healthy": ("Whether a leaf has last reported no problem.", lambda leaf: leaf["healthy"]),
+    "leaf_stopped_bridges": (
+        "Bridges of a leaf that have exited.",
+        lambda leaf: sum(bridge["state"] == "stopped" for bridge in leaf["bridges"]),
+    ),
+}
+"""The gauges that have one series for each leaf: their help text, and their value, which is None if unknown."""
 
 
 async def metrics(api: Api, request: HttpRequest) -> HttpResponse:
@@ -51,12 +67,10 @@ async def metrics(api: Api, request: HttpRequest) -> HttpResponse:
         store_metrics(api, status),
         transfer_metrics(api),
         shard_metrics(api),
+        voting_metrics(api),
+        usage_metrics(api),
     )
-    registry.register(
-        StaticCollector(
-            [family for group in (*groups, voting_metrics(api), usage_metrics(api)) for family in group]
-        )
-    )
+    registry.register(StaticCollector([family for group in groups for family in group]))
     # Do not pass the Accept header on: the library would copy its version into the response's Content-Type.
     encode, media_type = choose_encoder(
         OPEN_METRICS if OPEN_METRICS in request.headers.get("accept", "") else ""
@@ -207,29 +221,9 @@ def leaf_metrics(api: Api, status: Status) -> Iterator[Metric]:
         for leaf in leaves
         if len(leaves) <= METRICS_MEMBERS_MAX or leaf["site_problems"]
     }
-    away_s = {labels: leaf["away_ms"] / 1000 for labels, leaf in listed.items()}
-    current = {labels: leaf["current"] for labels, leaf in listed.items()}
-    cloned = {labels: leaf["cloned"] for labels, leaf in listed.items()}
-    healthy = {labels: leaf["healthy"] for labels, leaf in listed.items() if leaf["healthy"] is not None}
-    stopped = {
-        labels: [bridge["state"] for bridge in leaf["bridges"]].count("stopped")
-        for labels, leaf in listed.items()
-    }
-    yield gauge("leaf_away_seconds", "Time since a leaf's last contact.", away_s, "user", "id")
-    problem_s = {labels: leaf["problem_ms"] / 1000 for labels, leaf in listed.items()}
-    yield gauge("leaf_problem_seconds", "How long a site has had any problem.", problem_s, "user", "id")
-    other_s = {labels: leaf["other_problem_ms"] / 1000 for labels, leaf in listed.items()}
-    yield gauge(
-        "leaf_other_problem_seconds",
-        "How long a site has had a problem, apart from absences.",
-        other_s,
-        "user",
-        "id",
-    )
-    yield gauge("leaf_current", "Whether a leaf has been sent every change.", current, "user", "id")
-    yield gauge("leaf_cloned", "Whether two machines use a leaf's identity.", cloned, "user", "id")
-    yield gauge("leaf_healthy", "Whether a leaf has last reported no problem.", healthy, "user", "id")
-    yield gauge("leaf_stopped_bridges", "Bridges of a leaf that have exited.", stopped, "user", "id")
+    for name, (help_text, value_of) in LEAF_GAUGES.items():
+        values = {labels: value for labels, leaf in listed.items() if (value := value_of(leaf)) is not None}
+        yield gauge(name, help_text, values, "user", "id")
 
 
 def store_metrics(api: Api, status: Status) -> Iterator[Metric]:
