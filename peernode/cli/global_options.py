@@ -231,6 +231,8 @@ QUIET = global_option(
     "-q", "--quiet", is_flag=True, help_text="Suppress notices on standard error. Errors are still printed."
 )
 GLOBAL_OPTIONS = (NODE, JSON, OUTPUT, TIMEOUT, QUIET, SOCKET, CLUSTER)
+keyspace_option = functools.partial(click.option, "-k", "--keyspace", metavar="NAME")
+"""Declares --keyspace, which is not global because its meaning and its default depend on the command."""
 
 
 class InheritingCommand(click.Command):

@@ -3,11 +3,15 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
+from functools import partial
 from typing import NamedTuple
+
+import click
 
 from ..client import Client
 from ..text.leaves import Leaf, MemberProblems
 from ..text.terminal import elide
+from .global_options import Duration
 from .output import format_age
 
 PROBLEM_CHARS_MAX = 870
@@ -16,6 +20,10 @@ PROBLEM_CHARS_MAX = 870
 Together with the site's name, the duration and the number of omitted problems, the text must fit into one line of
 an email header.
 """
+away_option = partial(click.option, "--away", "away_ms", type=Duration(), metavar="10m")
+"""Declares the option that sets `Patience.away_ms`."""
+problems_option = partial(click.option, "--problems", "problem_ms", type=Duration(), metavar="10m")
+"""Declares the option that sets `Patience.problem_ms`."""
 
 
 class Patience(NamedTuple):

@@ -46,7 +46,7 @@ from ..formats.jsonl import (
 )
 from ..formats.node_archive import is_node_archive
 from ..formats.restore_keyspaces import create_missing
-from ..global_options import Context, client_command
+from ..global_options import Context, client_command, keyspace_option
 from ..history_notices import NO_HISTORY, history_warnings, keeps_history
 from ..kept_databases import read_head, restorable_lines, save_database, save_sent_database
 from ..manual_restore import ManualRestore
@@ -282,10 +282,7 @@ def cluster_clock(node: Client) -> Callable[[], float]:
 @click.argument("source", metavar="FILE|-", callback=argument_parsers.file_name)
 @click.option("--overwrite", is_flag=True, help="Also replace existing keys with their values from FILE.")
 @NO_HISTORY
-@click.option(
-    "-k",
-    "--keyspace",
-    metavar="NAME",
+@keyspace_option(
     callback=argument_parsers.text,
     help="Restore only this keyspace. A keyspace of `files` or `sql sync` needs this option.",
 )

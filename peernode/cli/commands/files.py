@@ -35,6 +35,7 @@ from ..global_options import (
     Size,
     WrapperCommand,
     client_command,
+    keyspace_option,
 )
 from ..log_timestamps import with_timestamps
 from ..output import EXIT_DEGRADED, one_line, printable
@@ -69,10 +70,7 @@ def parse_subdirectory(context: click.Context, _parameter: click.Parameter, text
 @click.argument(
     "folder", metavar="DIR [-- CMD...]", type=argument_parsers.FileName(file_okay=False, path_type=Path)
 )
-@click.option(
-    "-k",
-    "--keyspace",
-    metavar="NAME",
+@keyspace_option(
     help="Keyspace that stores the files. Use a separate one for each shared directory. Default: files.",
 )
 @click.option(
@@ -153,7 +151,7 @@ def keep(
 
 
 @client_command("status")
-@click.option("-k", "--keyspace", metavar="NAME", help="Show only the directories that use this keyspace.")
+@keyspace_option(help="Show only the directories that use this keyspace.")
 def status(context: Context, keyspace: str | None) -> None:
     """Show the state of each synchronized directory in the cluster.
 
@@ -189,10 +187,7 @@ def status(context: Context, keyspace: str | None) -> None:
 
 @client_command("verify")
 @click.argument("folder", metavar="DIR", type=argument_parsers.FileName(file_okay=False, path_type=Path))
-@click.option(
-    "-k",
-    "--keyspace",
-    metavar="NAME",
+@keyspace_option(
     help="Keyspace to compare with. Default: the one that `peernode files DIR` last used, otherwise files.",
 )
 @click.option(

@@ -24,17 +24,14 @@ from ...text.json_bytes import as_json
 from ...text.terminal import truncate
 from .. import argument_parsers
 from ..completion import KEYS, KEYSPACES
-from ..global_options import Context, Duration, client_command
+from ..global_options import Context, Duration, client_command, keyspace_option
 from ..history_notices import NO_HISTORY, keeps_history, report_history
 from ..output import iso_time, one_line, printable
 
 if TYPE_CHECKING:
     from ...responses import Sibling
 
-KEYSPACE = click.option(
-    "-k",
-    "--keyspace",
-    metavar="NAME",
+KEYSPACE = keyspace_option(
     callback=argument_parsers.text,
     shell_complete=KEYSPACES,
     help="Use this keyspace instead of the default one.",

@@ -6,8 +6,6 @@ import time
 from collections import defaultdict
 from contextlib import suppress
 
-import click
-
 from ...bridge_reports import Report, equals_subtotal, reports_agree
 from ...bridges.files.comparison.convergence_check import current_reports
 from ...bridges.main_loop import survey_reports
@@ -15,8 +13,16 @@ from ...client import Client, PeernodeError
 from ...client.errors import NotAllowed
 from ...text.leaves import Leaf, LeafBridge, leaf_remarks, leaf_state
 from ...text.terminal import one_line, truncate
-from ..global_options import Context, Duration, client_command, plain_group
-from ..leaf_list import Patience, all_leaves, joined_problems, member_problems, problem_text
+from ..global_options import Context, client_command, plain_group
+from ..leaf_list import (
+    Patience,
+    all_leaves,
+    away_option,
+    joined_problems,
+    member_problems,
+    problem_text,
+    problems_option,
+)
 from ..output import EXIT_DEGRADED, format_age
 from .members import tags_text
 
@@ -32,19 +38,11 @@ def leaf() -> None:
 
 
 @client_command("list")
-@click.option(
-    "--away",
-    "away_ms",
-    type=Duration(),
-    metavar="10m",
+@away_option(
     help="List only leaves that have been away for longer than this, and exit with 8 if there are any. With "
     "--problems, this is the limit for absences, and that one applies to all other problems.",
 )
-@click.option(
-    "--problems",
-    "problem_ms",
-    type=Duration(),
-    metavar="10m",
+@problems_option(
     help="List only sites that have been away or have had any problem for longer than this, and exit with 8 if "
     "there are any. Members with such problems are named on standard error, and count too.",
 )

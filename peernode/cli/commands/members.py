@@ -21,7 +21,8 @@ from ...text.point_in_time import format_time
 from .. import argument_parsers
 from ..completion import MEMBERS
 from ..confirmations import call_confirmed
-from ..global_options import Context, Duration, client_command, client_group
+from ..global_options import Context, client_command, client_group
+from ..leaf_list import away_option
 from ..output import EXIT_DEGRADED, format_age, one_line, profile_text
 from ..waiting import NOTICE_AFTER_S
 from .tags import own_tags
@@ -35,6 +36,13 @@ KEEPS_JOINING = "the daemon keeps trying to join"
 
 KEY_FILE_BYTES_MAX = 10_000
 """The size limit of a cluster key file. A real key has fewer than 200 bytes."""
+CLUSTER_KEY = click.option(
+    "--key",
+    "key_file",
+    type=argument_parsers.SecretFileName(path_type=Path),
+    metavar="FILE",
+    help="Cluster key file. Default: cluster.key in the data directory of the node that handles the command.",
+)
 
 
 @client_command("join")
@@ -167,13 +175,7 @@ def warn_of_only_copies(context: Context, removed: dict[str, Any], remedy: str) 
 
 @client_command("revoke")
 @click.argument("name", metavar="NAME", callback=argument_parsers.node, shell_complete=MEMBERS)
-@click.option(
-    "--key",
-    "key_file",
-    type=argument_parsers.SecretFileName(path_type=Path),
-    metavar="FILE",
-    help="Cluster key file. Default: cluster.key in the data directory of the node that handles the command.",
-)
+@CLUSTER_KEY
 @click.option(
     "--with-invited",
     is_flag=True,
@@ -258,11 +260,7 @@ def read_key_file(file: Path) -> bytes:
     metavar="K[=V]",
     help="List only members with this tag. All given tags must match.",
 )
-@click.option(
-    "--away",
-    "away_ms",
-    type=Duration(),
-    metavar="10m",
+@away_option(
     help="List only members that have been away for longer than this, and exit with 8 if there are any. "
     "For leaves, use `peernode leaf list --away`.",
 )

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -28,6 +29,10 @@ def parse_network(context: click.Context, parameter: click.Parameter, value: str
         raise click.BadParameter(text, context, parameter) from None
 
 
+file_option = partial(click.option, type=argument_parsers.FileName(path_type=Path), metavar="FILE")
+"""Declares an option that names a file."""
+port_option = partial(click.option, is_flag=False, flag_value="127.0.0.1", metavar="[HOST:PORT]")
+"""Declares an option that opens a port for clients. Without a value, it listens on the loopback address."""
 DATA_DIR = click.option(
     "--data-dir",
     type=argument_parsers.FileName(path_type=Path),
@@ -76,10 +81,8 @@ class RunCommand(daemon_environment.EnvironmentCommand):
 
 
 @click.command("run", cls=RunCommand, params=[OUTPUT, JSON])
-@click.option(
+@file_option(
     "--config",
-    type=argument_parsers.FileName(path_type=Path),
-    metavar="FILE",
     is_eager=True,
     expose_value=False,
     callback=daemon_config.load,
@@ -110,10 +113,8 @@ class RunCommand(daemon_environment.EnvironmentCommand):
     help="Run as a leaf: a node that is not a member, and stores only the keys granted to one user. Its first "
     "start needs a --ticket from `invite --client --user`. It opens no port for other nodes.",
 )
-@click.option(
+@file_option(
     "--secret-file",
-    type=argument_parsers.FileName(path_type=Path),
-    metavar="FILE",
     help="Join or form a cluster with the secret in this file, from `peernode secret create`.",
 )
 @click.option(
@@ -152,18 +153,12 @@ class RunCommand(daemon_environment.EnvironmentCommand):
     is_flag=True,
     help="Serve only clients that log in as a user. The owner of the socket and the HTTP probes are exempt.",
 )
-@click.option(
+@port_option(
     "--redis",
-    is_flag=False,
-    flag_value="127.0.0.1",
-    metavar="[HOST:PORT]",
     help="Serve Redis clients on this address, or on 127.0.0.1:6379 if it is omitted. Default: off.",
 )
-@click.option(
+@port_option(
     "--redis-cluster",
-    is_flag=False,
-    flag_value="127.0.0.1",
-    metavar="[HOST:PORT]",
     help="Serve Redis Cluster clients on this address, or on 127.0.0.1:6380 if it is omitted. "
     "The keyspace of database 0 must be sharded. Default: off.",
 )
@@ -172,10 +167,8 @@ class RunCommand(daemon_environment.EnvironmentCommand):
     metavar="HOST:PORT",
     help="The address at which Redis Cluster clients reach this node. Default: that of --redis-cluster.",
 )
-@click.option(
+@file_option(
     "--redis-password-file",
-    type=argument_parsers.FileName(path_type=Path),
-    metavar="FILE",
     help="Require Redis clients to authenticate with the password on the first line of this file.",
 )
 @click.option(
@@ -192,19 +185,14 @@ class RunCommand(daemon_environment.EnvironmentCommand):
     metavar="PATTERN",
     help="Treat Redis keys that match this pattern, such as 'lock:*', as cluster-wide locks.",
 )
-@click.option(
+@port_option(
     "--http",
-    is_flag=False,
-    flag_value="127.0.0.1",
-    metavar="[HOST:PORT]",
     help="Serve health probes, metrics, keys and the dashboard over HTTP on this address, "
     "or on 127.0.0.1:7750 if it is omitted. Other Unix users need --socket-group, a password or the token. "
     "Default: off.",
 )
-@click.option(
+@file_option(
     "--http-token-file",
-    type=argument_parsers.FileName(path_type=Path),
-    metavar="FILE",
     help="Require HTTP clients to authenticate with the bearer token in this file.",
 )
 @click.option(
@@ -214,28 +202,21 @@ class RunCommand(daemon_environment.EnvironmentCommand):
     metavar="NAME",
     help="Also accept HTTP requests with this name in the Host header.",
 )
-@click.option(
+@port_option(
     "--dns",
-    is_flag=False,
-    flag_value="127.0.0.1",
-    metavar="[HOST:PORT]",
     help="Answer DNS queries for services and members on this address, or on 127.0.0.1:8600 if it is omitted. "
     "The port has no login. Default: off.",
 )
 @click.option(
     "--dns-domain", metavar="DOMAIN", help="The zone that --dns serves. Default: peernode.internal."
 )
-@click.option(
+@file_option(
     "--tls-cert",
-    type=argument_parsers.FileName(path_type=Path),
-    metavar="FILE",
     help="Serve Redis and HTTP clients only over TLS, with the certificate chain in this PEM file. "
     "It is reloaded when it changes.",
 )
-@click.option(
+@file_option(
     "--tls-key",
-    type=argument_parsers.FileName(path_type=Path),
-    metavar="FILE",
     help="The unencrypted private key of --tls-cert, as a PEM file.",
 )
 @click.option(

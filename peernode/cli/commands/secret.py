@@ -17,7 +17,7 @@ from ...text.pasted_input import normalize_pasted
 from .. import argument_parsers
 from ..confirmations import call_confirmed
 from ..global_options import Context, client_command, plain_group
-from .members import read_key_file
+from .members import CLUSTER_KEY, read_key_file
 
 EXISTING_FILE = argument_parsers.SecretFileName(path_type=Path)
 SECRET_ID = re.compile("[a-z2-7]{8,52}")
@@ -106,13 +106,7 @@ def write_private_files(contents: dict[Path, bytes]) -> None:
 
 @client_command("retire")
 @click.argument("file_or_id", metavar="FILE|ID")
-@click.option(
-    "--key",
-    "key_file",
-    type=EXISTING_FILE,
-    metavar="FILE",
-    help="Cluster key file. Default: cluster.key in the data directory of the node that handles the command.",
-)
+@CLUSTER_KEY
 @click.option(
     "--force",
     is_flag=True,

@@ -16,7 +16,7 @@ from ...bridges.sql_sync.row_versions import LAST, POLICIES, as_text
 from ...bridges.sql_sync.syncer import sync as sync_tables
 from ...text.point_in_time import format_time
 from .. import argument_parsers
-from ..global_options import Context, client_command, plain_group
+from ..global_options import Context, client_command, keyspace_option, plain_group
 from ..log_timestamps import with_timestamps
 from ..output import EXIT_DEGRADED, one_line
 from .sql_history import history, recover
@@ -51,7 +51,7 @@ def sql() -> None:
     help="Which of two concurrent changes to a row wins: the later, "
     "the earlier, or the one chosen with `sql resolve`.",
 )
-@click.option("-k", "--keyspace", metavar="NAME", help="Keyspace that stores the rows. Default: sql.")
+@keyspace_option(help="Keyspace that stores the rows. Default: sql.")
 def sync(context: Context, database: str, tables: tuple[str, ...], policy: str, keyspace: str | None) -> int:
     """Synchronize tables between SQLite and PostgreSQL databases.
 

@@ -38,7 +38,7 @@ from ...client import NoDaemon, NotFound, PeernodeError
 from ...text.point_in_time import format_time
 from .. import argument_parsers
 from ..catch_up import awaited_parts, catch_up
-from ..global_options import Context, client_command, read_time
+from ..global_options import Context, client_command, keyspace_option, read_time
 from ..output import EXIT_DEGRADED, iso_time
 from .sql_keep import progress_bar
 
@@ -76,7 +76,7 @@ def history(context: Context, file: Path) -> None:
 
 @client_command("recover")
 @click.argument("file", metavar="[FILE]", type=FILE_NAME, required=False)
-@click.option("-k", "--keyspace", metavar="NAME", help="Keyspace that stores the database, in place of FILE.")
+@keyspace_option(help="Keyspace that stores the database, in place of FILE.")
 @click.option(
     "--before",
     metavar="TIME",

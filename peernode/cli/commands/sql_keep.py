@@ -28,7 +28,7 @@ from ...limits import FILE_HISTORY_DEFAULT_S
 from ...system.service_manager import is_service
 from ...text.progress import ProgressBar, progress_text
 from .. import argument_parsers
-from ..global_options import Context, Duration, WrapperCommand, client_command
+from ..global_options import Context, Duration, WrapperCommand, client_command, keyspace_option
 from ..log_timestamps import with_timestamps
 from ..output import EXIT_DEGRADED, format_age, one_line
 
@@ -48,10 +48,7 @@ A copy is seldom equal while the file is being written, so a small lag is normal
 
 @client_command("keep", WrapperCommand)
 @click.argument("file", metavar="FILE [-- CMD...]", type=argument_parsers.FileName(path_type=Path))
-@click.option(
-    "-k",
-    "--keyspace",
-    metavar="NAME",
+@keyspace_option(
     help="Keyspace that stores the database pages. Default: sql/ followed by the name of FILE.",
 )
 @click.option("--send-only", is_flag=True, help="Make FILE the only writer, without a lease or failover.")

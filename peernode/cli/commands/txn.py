@@ -13,7 +13,7 @@ import click
 from ...client.transaction import TransactionBuffer
 from ...text.json_bytes import as_json, jsonable
 from .. import argument_parsers
-from ..global_options import Context, client_command, client_group
+from ..global_options import Context, client_command, client_group, keyspace_option
 from ..history_notices import NO_HISTORY, keeps_history, report_history
 from ..output import format_age, printable
 from .kv_crud import REQUEST_ID
@@ -29,10 +29,7 @@ TRANSACTION_BYTES_MAX = 8 << 20
 @click.option("--if-absent", multiple=True, metavar="K", help="Require that key K does not exist.")
 @click.option("--set", "puts", multiple=True, metavar=PAIR, help="Set key K to the value V.")
 @click.option("--del", "deletes", multiple=True, metavar="K", help="Delete key K.")
-@click.option(
-    "-k",
-    "--keyspace",
-    metavar="NAME",
+@keyspace_option(
     callback=argument_parsers.text,
     help="Coordinated keyspace that contains the keys.",
 )
@@ -83,10 +80,7 @@ def txn(
 
 
 @client_command("-")
-@click.option(
-    "-k",
-    "--keyspace",
-    metavar="NAME",
+@keyspace_option(
     callback=argument_parsers.text,
     help="Keyspace for checks and writes that do not specify one.",
 )

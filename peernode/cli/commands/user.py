@@ -16,7 +16,7 @@ from ...text.pasted_input import as_utf8, normalize_pasted
 from ...text.point_in_time import format_time
 from .. import argument_parsers
 from ..confirmations import confirm_lockout, confirmation_wait_ms
-from ..global_options import Context, Duration, client_command, plain_group
+from ..global_options import Context, Duration, client_command, keyspace_option, plain_group
 
 PAGE_ROWS = 1000
 KEYS_SAMPLED = 4
@@ -30,7 +30,7 @@ GRANT_PARAMETERS = (
         "level", metavar="LEVEL", type=click.Choice(("read", "write", "admin"), case_sensitive=False)
     ),
     # Repetitions are collected in order to refuse them. Otherwise all but the last would be ignored.
-    click.option("-k", "--keyspace", metavar="NAME", multiple=True, help="The keys of this keyspace."),
+    keyspace_option(multiple=True, help="The keys of this keyspace."),
     click.option(
         "--prefix", metavar="PREFIX", multiple=True, help="With --keyspace: only keys with this prefix."
     ),

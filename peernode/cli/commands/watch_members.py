@@ -15,8 +15,8 @@ from ...client import Client, NoDaemon, PeernodeError, TimedOut
 from ...responses import RosterMember
 from ...text.leaves import Leaf
 from ...text.point_in_time import format_time
-from ..global_options import ClientCommand, Context, Duration, client_command
-from ..leaf_list import Patience, all_leaves, problem_text
+from ..global_options import ClientCommand, Context, client_command
+from ..leaf_list import Patience, all_leaves, away_option, problem_text, problems_option
 from ..output import one_line
 from ..polling import poll
 from ..site_alerts import COMMAND_MAX_S, Outbox, SiteAlerts, poll_sites
@@ -59,19 +59,11 @@ class WatchCommand(ClientCommand):
     type=click.Choice(STATES),
     help="Report only changes to this state.",
 )
-@click.option(
-    "--away",
-    "away_ms",
-    type=Duration(),
-    metavar="10m",
+@away_option(
     help="Report instead when a member or a leaf has been away for longer than this, and when it returns. With "
     "--problems, this is the limit for absences, and that one applies to all other problems.",
 )
-@click.option(
-    "--problems",
-    "problem_ms",
-    type=Duration(),
-    metavar="10m",
+@problems_option(
     help="Report instead when a member or a leaf has been away or has had any problem for longer than this, and "
     "when it is fine again.",
 )
