@@ -396,6 +396,12 @@ class WrapperCommand(ClientCommand):
 class CommandGroup(InheritingCommand, click.Group):
     """A command group that passes its options on to its subcommands, and resolves their aliases."""
 
+    def subcommand(self, name: str) -> Callable[[Callable[..., Any]], click.Command]:
+        """Like `client_command`, but also add the command to this group."""
+        return lambda function: self.command(name, cls=ClientCommand, params=[*GLOBAL_OPTIONS])(
+            with_context(function)
+        )
+
     def resolve_command(
         self, context: click.Context, args: list[str]
     ) -> tuple[str | None, click.Command | None, list[str]]:
@@ -430,17 +436,17 @@ def client_command(
     return wrap
 
 
-def client_group(name: str) -> Callable[[Callable[..., Any]], click.Group]:
+def client_group(name: str) -> Callable[[Callable[..., Any]], CommandGroup]:
     """Like `client_command`, but create a group whose function runs if no subcommand is given."""
 
-    def wrap(function: Callable[..., Any]) -> click.Group:
+    def wrap(function: Callable[..., Any]) -> CommandGroup:
         make = click.group(name, cls=CommandGroup, params=[*GLOBAL_OPTIONS], invoke_without_command=True)
         return make(with_context(function))
 
     return wrap
 
 
-def plain_group(function: Callable[[], None]) -> click.Group:
+def plain_group(function: Callable[[], None]) -> CommandGroup:
     """Create a group that only holds subcommands, with the name and docstring of `function`."""
     return CommandGroup(function.__name__, params=[*GLOBAL_OPTIONS], help=function.__doc__)
 

@@ -9,7 +9,7 @@ import click
 from ...client.limits import REQUEST_BYTES_MAX
 from ...responses import CacheStats
 from ...text.json_bytes import as_json
-from ..global_options import Context, Duration, client_command, plain_group
+from ..global_options import Context, Duration, plain_group
 from .kv_crud import read_value
 
 
@@ -18,7 +18,7 @@ def cache() -> None:
     """Use this node's in-memory TTL cache, which is not replicated."""
 
 
-@client_command("put")
+@cache.subcommand("put")
 @click.argument("key")
 @click.argument("value")
 @click.option("--ttl", type=Duration(), metavar="5m", help="Expire the key after this time. Default: 5m.")
@@ -36,7 +36,7 @@ def put(context: Context, key: str, value: str, ttl: int | None) -> None:
     context.output.result(as_json("key", fsencode(key)), "ok")
 
 
-@client_command("get")
+@cache.subcommand("get")
 @click.argument("key")
 def get(context: Context, key: str) -> None:
     """Print the cached value of KEY.
@@ -56,7 +56,7 @@ def get(context: Context, key: str) -> None:
         context.output.value(response["value"])
 
 
-@client_command("del")
+@cache.subcommand("del")
 @click.argument("keys", nargs=-1, required=True, metavar="KEY...")
 def delete(context: Context, keys: tuple[str, ...]) -> int:
     """Delete keys from this node's cache only.
@@ -72,7 +72,7 @@ def delete(context: Context, keys: tuple[str, ...]) -> int:
     return 0 if deleted else 3
 
 
-@client_command("invalidate")
+@cache.subcommand("invalidate")
 @click.argument("keys", nargs=-1, metavar="[KEY...]")
 @click.option(
     "--pattern",
@@ -104,7 +104,7 @@ def invalidate(context: Context, keys: tuple[str, ...], patterns: tuple[str, ...
     )
 
 
-@client_command("clear")
+@cache.subcommand("clear")
 def clear(context: Context) -> None:
     """Empty this node's cache. Other nodes are not affected.
 
@@ -116,7 +116,7 @@ def clear(context: Context) -> None:
     context.output.result({"removed": removed}, f"removed {removed} from this node's cache")
 
 
-@client_command("stats")
+@cache.subcommand("stats")
 def stats(context: Context) -> None:
     """Show cache usage and hit rate since the daemon started.
 
@@ -145,8 +145,5 @@ def format_stats(counters: CacheStats) -> dict[str, object]:
         "subscriptions": counters["subscriptions"],
     }
 
-
-for command in (put, get, delete, invalidate, clear, stats):
-    cache.add_command(command)
 
 COMMANDS = {"cache": cache}

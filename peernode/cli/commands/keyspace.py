@@ -12,7 +12,7 @@ from ...text.placement import short_list, state_text
 from ...text.point_in_time import format_time
 from .. import argument_parsers
 from ..completion import KEYSPACES
-from ..global_options import Context, client_command, plain_group
+from ..global_options import Context, plain_group
 from ..output import Output
 from ..placement_output import (
     idle_member_fields,
@@ -31,7 +31,7 @@ def keyspace() -> None:
     """
 
 
-@client_command("create")
+@keyspace.subcommand("create")
 @click.argument("name", callback=argument_parsers.text)
 @click.option("--policy", metavar="P", help="Policy: lww, fww, manual, primary or coordinated. Default: lww.")
 @click.option(
@@ -118,7 +118,7 @@ def create(
         context.output.notice(note)
 
 
-@client_command("ls")
+@keyspace.subcommand("ls")
 def list_keyspaces(context: Context) -> None:
     """List keyspaces.
 
@@ -139,7 +139,7 @@ def list_keyspaces(context: Context) -> None:
         show_table(output, keyspaces)
 
 
-@client_command("show")
+@keyspace.subcommand("show")
 @click.argument("name", callback=argument_parsers.text, shell_complete=KEYSPACES)
 @click.option(
     "--shards", "by_shard", is_flag=True, help="List the shards of a sharded keyspace instead of its members."
@@ -185,7 +185,7 @@ def show(context: Context, name: str, by_shard: bool) -> None:
         context.output.fields(fields)
 
 
-@client_command("locate")
+@keyspace.subcommand("locate")
 @click.argument("name", callback=argument_parsers.text, shell_complete=KEYSPACES)
 @click.argument("key")
 def locate(context: Context, name: str, key: str) -> None:
@@ -212,7 +212,7 @@ def locate(context: Context, name: str, key: str) -> None:
     )
 
 
-@client_command("rebalance")
+@keyspace.subcommand("rebalance")
 @click.argument("name", callback=argument_parsers.text, shell_complete=KEYSPACES)
 @click.option(
     "--force",
@@ -241,7 +241,7 @@ def rebalance(context: Context, name: str, force: bool) -> None:
         show_members(context.output, placement)
 
 
-@client_command("voters")
+@keyspace.subcommand("voters")
 @click.argument("name", callback=argument_parsers.text, shell_complete=KEYSPACES)
 @click.argument("members", required=False, metavar="[A,B,C]")
 @click.option(
@@ -285,7 +285,7 @@ def voters(context: Context, name: str, members: str | None, force: bool) -> Non
         output.table(("VOTER", "ID", "STATE", "NOTE"), rows)
 
 
-@client_command("primary")
+@keyspace.subcommand("primary")
 @click.argument("name", callback=argument_parsers.text, shell_complete=KEYSPACES)
 @click.argument("member", required=False, metavar="[NODE]", callback=argument_parsers.text)
 def primary(context: Context, name: str, member: str | None) -> None:
@@ -315,7 +315,7 @@ def primary(context: Context, name: str, member: str | None) -> None:
     )
 
 
-@client_command("keep")
+@keyspace.subcommand("keep")
 @click.argument("name", callback=argument_parsers.text, shell_complete=KEYSPACES)
 @click.option(
     "--id",
@@ -347,7 +347,7 @@ def keep(context: Context, name: str, keyspace_id: str) -> None:
         )
 
 
-@client_command("vouch")
+@keyspace.subcommand("vouch")
 def vouch(context: Context) -> None:
     """Let this node vote again after its data directory moved.
 
@@ -366,7 +366,7 @@ def vouch(context: Context) -> None:
     context.output.result({"vouched": True}, "this node can vote again")
 
 
-@client_command("drop")
+@keyspace.subcommand("drop")
 @click.argument("name", callback=argument_parsers.text, shell_complete=KEYSPACES)
 @click.option(
     "--id",
@@ -433,8 +433,5 @@ def note_of(info: Keyspace) -> str:
         return "one voter: writes fail while that voter is unavailable"
     return f"{info['primary']} is the primary" if info["primary"] else ""
 
-
-for command in (create, list_keyspaces, show, locate, rebalance, voters, primary, vouch, keep, drop):
-    keyspace.add_command(command)
 
 COMMANDS = {"keyspace": keyspace}

@@ -477,13 +477,9 @@ def read_value(text: str, bytes_max: int = VALUE_BYTES_MAX) -> bytes:
     return content
 
 
-def build(name: str, function: Any) -> click.Command:
-    return client_command(name)(function)
-
-
 COMMANDS = {
-    "set": build("set", set_key),
-    "get": build("get", get_key),
-    "del": build("del", delete_keys),
-    "ls": build("ls", list_keys),
+    "set": client_command("set")(set_key),
+    "get": client_command("get")(get_key),
+    "del": client_command("del")(delete_keys),
+    "ls": client_command("ls")(list_keys),
 }

@@ -13,7 +13,7 @@ from ...client import Client, PeernodeError
 from ...client.errors import NotAllowed
 from ...text.leaves import Leaf, LeafBridge, leaf_remarks, leaf_state
 from ...text.terminal import one_line, truncate
-from ..global_options import Context, client_command, plain_group
+from ..global_options import Context, plain_group
 from ..leaf_list import (
     Patience,
     all_leaves,
@@ -37,7 +37,7 @@ def leaf() -> None:
     """List the leaves: nodes that store only the keys granted to one user."""
 
 
-@client_command("list")
+@leaf.subcommand("list")
 @away_option(
     help="List only leaves that have been away for longer than this, and exit with 8 if there are any. With "
     "--problems, this is the limit for absences, and that one applies to all other problems.",
@@ -149,7 +149,5 @@ def leaf_row(row: Leaf, time_ms: int) -> tuple[str, ...]:
         truncate(one_line("; ".join(leaf_remarks(row))), DETAILS_COLUMNS_MAX) or "-",
     )
 
-
-leaf.add_command(list_leaves)
 
 COMMANDS = {"leaf": leaf}

@@ -16,7 +16,7 @@ from ...sandbox.logs import read
 from ...sandbox.node import FRONTENDS, TOTAL_LOSS
 from ...sandbox.process import INTERRUPTS
 from .. import argument_parsers
-from ..global_options import Context, Duration, NumberType, client_command, plain_group
+from ..global_options import Context, Duration, NumberType, plain_group
 from ..output import printable_line
 
 NODES = click.argument("nodes", nargs=-1, required=True, metavar="NODE...", callback=argument_parsers.nodes)
@@ -40,7 +40,7 @@ def cluster() -> None:
     """
 
 
-@client_command("up")
+@cluster.subcommand("up")
 @click.option(
     "-n",
     "count",
@@ -117,7 +117,7 @@ def up(
     context.note(f"try: peernode {example}{option}; to stop: peernode cluster down{option}")
 
 
-@client_command("status")
+@cluster.subcommand("status")
 def status(context: Context) -> None:
     """Show the nodes, their states and the injected faults.
 
@@ -130,7 +130,7 @@ def status(context: Context) -> None:
     show(context, local)
 
 
-@client_command("kill")
+@cluster.subcommand("kill")
 @NODES
 def kill(context: Context, nodes: tuple[str, ...]) -> None:
     """Kill nodes with SIGKILL, to simulate a crash."""
@@ -139,7 +139,7 @@ def kill(context: Context, nodes: tuple[str, ...]) -> None:
     show_result(context, local, f"killed {', '.join(nodes)}")
 
 
-@client_command("pause")
+@cluster.subcommand("pause")
 @NODES
 def pause(context: Context, nodes: tuple[str, ...]) -> None:
     """Pause nodes with SIGSTOP until `cluster resume`.
@@ -152,7 +152,7 @@ def pause(context: Context, nodes: tuple[str, ...]) -> None:
     show_result(context, local, f"paused {', '.join(nodes)}")
 
 
-@client_command("resume")
+@cluster.subcommand("resume")
 @NODES
 def resume(context: Context, nodes: tuple[str, ...]) -> None:
     """Resume paused nodes with SIGCONT."""
@@ -161,7 +161,7 @@ def resume(context: Context, nodes: tuple[str, ...]) -> None:
     show_result(context, local, f"resumed {', '.join(nodes)}")
 
 
-@client_command("restart")
+@cluster.subcommand("restart")
 @NODES
 def restart(context: Context, nodes: tuple[str, ...]) -> None:
     """Restart nodes, or start them if they are not running.
@@ -188,7 +188,7 @@ class Percent(NumberType):
         return int(number)
 
 
-@client_command("cut")
+@cluster.subcommand("cut")
 @click.argument("one", metavar="A", callback=argument_parsers.node)
 @click.argument("other", metavar="B", callback=argument_parsers.node)
 @ONE_WAY
@@ -221,7 +221,7 @@ def cut(context: Context, one: str, other: str, one_way: bool, loss: int) -> Non
     )
 
 
-@client_command("slow")
+@cluster.subcommand("slow")
 @click.argument("one", metavar="A", callback=argument_parsers.node)
 @click.argument("other", metavar="B", callback=argument_parsers.node)
 @click.argument("delay", type=Duration(), metavar="DELAY")
@@ -240,7 +240,7 @@ def slow(context: Context, one: str, other: str, delay: int, one_way: bool) -> N
     show_result(context, local, f"{delay} ms of added delay between {one} and {other}")
 
 
-@client_command("partition")
+@cluster.subcommand("partition")
 @click.argument("groups", nargs=-1, required=True, metavar="A,B C...")
 def partition(context: Context, groups: tuple[str, ...]) -> None:
     """Partition the network into groups of nodes.
@@ -257,7 +257,7 @@ def partition(context: Context, groups: tuple[str, ...]) -> None:
     show_result(context, local, f"partitioned {' | '.join(groups)}")
 
 
-@client_command("heal")
+@cluster.subcommand("heal")
 @click.argument("nodes", nargs=-1, metavar="[NODE...]", callback=argument_parsers.nodes)
 def heal(context: Context, nodes: tuple[str, ...]) -> None:
     """Remove injected partitions, packet loss and delays.
@@ -274,7 +274,7 @@ def heal(context: Context, nodes: tuple[str, ...]) -> None:
     show_result(context, local, "healed")
 
 
-@client_command("logs")
+@cluster.subcommand("logs")
 @click.argument("nodes", nargs=-1, metavar="[NODE...]", callback=argument_parsers.nodes)
 @click.option("-f", "--follow", is_flag=True, help="Keep printing new lines until interrupted.")
 def logs(context: Context, nodes: tuple[str, ...], follow: bool) -> None:
@@ -289,7 +289,7 @@ def logs(context: Context, nodes: tuple[str, ...], follow: bool) -> None:
             print(f"{line.node:<{width}}  {text}" if width else text, flush=follow)
 
 
-@client_command("down")
+@cluster.subcommand("down")
 @click.option("--purge", is_flag=True, help="Also delete the nodes' data directories.")
 def down(context: Context, purge: bool) -> None:
     """Stop all nodes and remove all injected faults.
@@ -377,8 +377,5 @@ def interrupt_once() -> Iterator[None]:
         for signum, handler in zip(signals, previous_handlers, strict=True):
             signal.signal(signum, handler)
 
-
-for command in (up, status, kill, pause, resume, restart, cut, slow, partition, heal, logs, down):
-    cluster.add_command(command)
 
 COMMANDS = {"cluster": cluster}

@@ -16,7 +16,7 @@ from ...system.descriptors import sync_file
 from ...text.pasted_input import normalize_pasted
 from .. import argument_parsers
 from ..confirmations import call_confirmed
-from ..global_options import Context, client_command, plain_group
+from ..global_options import Context, plain_group
 from .members import CLUSTER_KEY, read_key_file
 
 EXISTING_FILE = argument_parsers.SecretFileName(path_type=Path)
@@ -28,7 +28,7 @@ def secret() -> None:
     """Create or retire the shared secret with which identically configured nodes form a cluster."""
 
 
-@client_command("create")
+@secret.subcommand("create")
 @click.argument("file", type=argument_parsers.FileName(path_type=Path))
 @click.option(
     "--new-key",
@@ -104,7 +104,7 @@ def write_private_files(contents: dict[Path, bytes]) -> None:
         undo.pop_all()
 
 
-@client_command("retire")
+@secret.subcommand("retire")
 @click.argument("file_or_id", metavar="FILE|ID")
 @CLUSTER_KEY
 @click.option(
@@ -166,8 +166,5 @@ def identify_secret(file_or_id: str) -> tuple[str, str | None]:
         raise PeernodeError(str(error), code="invalid", hint=error.hint) from None
     return node_text(found.id), found.cluster_id.hex()
 
-
-secret.add_command(create)
-secret.add_command(retire)
 
 COMMANDS = {"secret": secret}

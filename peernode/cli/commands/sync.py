@@ -19,7 +19,7 @@ from ...responses import SyncPeer, SyncStatus
 from ...text.json_bytes import jsonable
 from ...text.progress import progress_text, size_text
 from ..completion import KEYS
-from ..global_options import Context, client_command, plain_group
+from ..global_options import Context, plain_group
 from ..output import format_age, one_line, printable
 from .kv_crud import KEYSPACE
 
@@ -29,7 +29,7 @@ def sync() -> None:
     """Show replication status, or stop waiting for initial data."""
 
 
-@client_command("status")
+@sync.subcommand("status")
 @click.option("--keys", "of_keys", is_flag=True, help="Show the status of each key that starts with PREFIX.")
 @click.argument("prefix", default="", shell_complete=KEYS)
 @KEYSPACE
@@ -119,7 +119,7 @@ def key_statuses(node: Client, prefix: bytes, keyspace: str | None) -> Iterator[
             return
 
 
-@client_command("skip")
+@sync.subcommand("skip")
 def skip(context: Context) -> None:
     """Skip the first sync if all other members are lost.
 
@@ -173,8 +173,5 @@ def lag_text(peer: SyncPeer) -> str:
 def receiving_text(bytes_done: int, bytes_remaining: int) -> str:
     return f"receiving: {progress_text(bytes_done, bytes_remaining)}, {size_text(bytes_remaining)} remaining"
 
-
-sync.add_command(status)
-sync.add_command(skip)
 
 COMMANDS = {"sync": sync}

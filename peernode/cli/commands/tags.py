@@ -7,7 +7,7 @@ import click
 from ...client.errors import NotFound
 from .. import argument_parsers
 from ..completion import TAGS
-from ..global_options import Context, client_command, client_group
+from ..global_options import Context, client_group
 from ..output import one_line
 
 
@@ -27,7 +27,7 @@ def own_tags(context: Context) -> None:
         show(context, node.tags())
 
 
-@client_command("set")
+@own_tags.subcommand("set")
 @click.argument("given", nargs=-1, required=True, metavar="K=V...", callback=argument_parsers.tags)
 def set_tags(context: Context, given: dict[str, str]) -> None:
     """Set tags on this node.
@@ -39,7 +39,7 @@ def set_tags(context: Context, given: dict[str, str]) -> None:
         show(context, node.set_tags(given))
 
 
-@client_command("rm")
+@own_tags.subcommand("rm")
 @click.argument("keys", nargs=-1, required=True, metavar="K...", shell_complete=TAGS)
 def remove_tags(context: Context, keys: tuple[str, ...]) -> None:
     """Remove tags from this node.
@@ -64,7 +64,3 @@ def show(context: Context, tags: dict[str, str]) -> None:
         print(one_line(f"{key}={value}"))
     if not tags:
         context.output.notice("this node has no tags")
-
-
-own_tags.add_command(set_tags)
-own_tags.add_command(remove_tags)

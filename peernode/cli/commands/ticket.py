@@ -80,7 +80,7 @@ def ticket() -> None:
     """Create, list or revoke the cluster's tickets."""
 
 
-@client_command("create")
+@ticket.subcommand("create")
 @TTL
 @USES
 def create(context: Context, ttl: int, uses: int) -> None:
@@ -95,7 +95,7 @@ def create(context: Context, ttl: int, uses: int) -> None:
         print(created["ticket"])
 
 
-@client_command("list")
+@ticket.subcommand("list")
 def list_tickets(context: Context) -> None:
     """List the tickets of all members, and the clients that they have admitted."""
     with context.connect() as node:
@@ -124,7 +124,7 @@ def print_tickets(context: Context, tickets: list[dict[str, Any]]) -> None:
         context.output.table(("CLIENT", "TICKET", "USER"), clients)
 
 
-@client_command("revoke")
+@ticket.subcommand("revoke")
 @click.argument("ticket_id", metavar="ID", callback=argument_parsers.version)
 def revoke(context: Context, ticket_id: str) -> None:
     """Revoke a ticket, so that it can no longer be used to join.
@@ -166,8 +166,5 @@ def make_ticket(
         context.output.notice(hint)
     return dict(created)
 
-
-for command in (create, list_tickets, revoke):
-    ticket.add_command(command)
 
 COMMANDS = {"invite": invite, "ticket": ticket}

@@ -13,7 +13,7 @@ import click
 from ...client.transaction import TransactionBuffer
 from ...text.json_bytes import as_json, jsonable
 from .. import argument_parsers
-from ..global_options import Context, client_command, client_group, keyspace_option
+from ..global_options import Context, client_group, keyspace_option
 from ..history_notices import NO_HISTORY, keeps_history, report_history
 from ..output import format_age, printable
 from .kv_crud import REQUEST_ID
@@ -79,7 +79,7 @@ def txn(
     commit(context, params, no_history=no_history)
 
 
-@client_command("-")
+@txn.subcommand("-")
 @keyspace_option(
     callback=argument_parsers.text,
     help="Keyspace for checks and writes that do not specify one.",
@@ -124,7 +124,7 @@ def commit(context: Context, params: dict[str, Any], *, no_history: bool = False
     )
 
 
-@client_command("list")
+@txn.subcommand("list")
 def list_doubtful(context: Context) -> None:
     """List transactions whose outcome is not yet known.
 
@@ -153,7 +153,7 @@ def list_doubtful(context: Context) -> None:
         output.table(("TXID", "AGE", "COORDINATOR", "KEYSPACES", "WHY"), rows)
 
 
-@client_command("show")
+@txn.subcommand("show")
 @click.argument("txid", callback=argument_parsers.version)
 def show(context: Context, txid: str) -> None:
     """Show the state of a transaction and its participants.
@@ -194,8 +194,5 @@ def parse_pair(text: str) -> tuple[bytes, bytes]:
         raise click.UsageError(f"{text!r} is not of the form {PAIR}; for keys that contain =, use `txn -`")
     return fsencode(key), fsencode(value)
 
-
-for command in (from_stdin, list_doubtful, show):
-    txn.add_command(command)
 
 COMMANDS = {"txn": txn}

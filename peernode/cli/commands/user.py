@@ -16,7 +16,7 @@ from ...text.pasted_input import as_utf8, normalize_pasted
 from ...text.point_in_time import format_time
 from .. import argument_parsers
 from ..confirmations import confirm_lockout, confirmation_wait_ms
-from ..global_options import Context, Duration, client_command, keyspace_option, plain_group
+from ..global_options import Context, Duration, keyspace_option, plain_group
 
 PAGE_ROWS = 1000
 KEYS_SAMPLED = 4
@@ -65,7 +65,7 @@ def user() -> None:
     """
 
 
-@client_command("add")
+@user.subcommand("add")
 @NAME
 @click.option("--read", metavar="KEYSPACE", multiple=True, help="Grant `read` on this whole keyspace.")
 @click.option("--write", metavar="KEYSPACE", multiple=True, help="Grant `write` on this whole keyspace.")
@@ -96,7 +96,7 @@ def add(
         context.output.document(jsonable(response))
 
 
-@client_command("remove")
+@user.subcommand("remove")
 @NAME
 def remove(context: Context, name: str) -> None:
     """Remove a user with its grants and credentials, and close its connections.
@@ -107,7 +107,7 @@ def remove(context: Context, name: str) -> None:
     report(context, response, f"removed the user {name}", f"{name} was removed already")
 
 
-@client_command("grant")
+@user.subcommand("grant")
 @grant_parameters
 def grant(context: Context, name: str, level: str, **options: Any) -> None:
     """Give a user a level of access to one scope.
@@ -164,7 +164,7 @@ def has_files(context: Context, keyspace: str) -> bool:
     return False
 
 
-@client_command("ungrant")
+@user.subcommand("ungrant")
 @grant_parameters
 def ungrant(context: Context, name: str, level: str, **options: Any) -> None:
     """Remove a grant, and close the user's connections.
@@ -178,7 +178,7 @@ def ungrant(context: Context, name: str, level: str, **options: Any) -> None:
         context.note(f"warning: {name} keeps this access through the grant: {wider['text']}")
 
 
-@client_command("password")
+@user.subcommand("password")
 @NAME
 @click.option(
     "--ttl", type=Duration(), metavar="DURATION", help="How long the password is valid. Default: forever."
@@ -215,7 +215,7 @@ def password(context: Context, name: str, ttl: int | None, from_file: str | None
         print(response["password"])
 
 
-@client_command("revoke")
+@user.subcommand("revoke")
 @NAME
 @click.argument("credential_id", metavar="ID", callback=argument_parsers.version)
 def revoke(context: Context, name: str, credential_id: str) -> None:
@@ -233,7 +233,7 @@ def revoke(context: Context, name: str, credential_id: str) -> None:
     report(context, response, f"revoked {response['id']}", f"{response['id']} was revoked already")
 
 
-@client_command("list")
+@user.subcommand("list")
 def list_users(context: Context) -> None:
     """List the users with their grants and their number of valid credentials."""
     users: list[dict[str, Any]] = []
@@ -259,7 +259,7 @@ def user_note(found: dict[str, Any]) -> str:
     return "; ".join(notes)
 
 
-@client_command("show")
+@user.subcommand("show")
 @NAME
 def show(context: Context, name: str) -> None:
     """Show a user's grants, and the ids of its passwords, tickets and clients, which include leaves."""
@@ -283,7 +283,7 @@ def mark(item: dict[str, Any]) -> str:
     return f"  ({FROM_REVOKED})" if item.get("from_revoked") else ""
 
 
-@client_command("log")
+@user.subcommand("log")
 @click.argument("name", required=False, callback=argument_parsers.node)
 def log(context: Context, name: str | None) -> None:
     """List all changes of users, or of the user NAME, with the node and Unix user that made them."""
@@ -373,8 +373,5 @@ def print_list(
     else:
         context.output.table(header, rows)
 
-
-for command in (add, remove, grant, ungrant, password, revoke, list_users, show, log):
-    user.add_command(command)
 
 COMMANDS = {"user": user}
