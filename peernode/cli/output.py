@@ -69,12 +69,15 @@ class Output:
         for value in values:
             print(to_safe_json(value), flush=True)
 
-    def json_list(self, values: Sequence[object]) -> None:
-        """Print a list as one JSON document, or with `-o jsonl` as one line for each value."""
+    def json_list(self, values: Sequence[object], document: object = None) -> None:
+        """Print a list as one JSON document, or with `-o jsonl` as one line for each value.
+
+        A `document` that contains the list takes its place, except with `-o jsonl`.
+        """
         if self.form == "jsonl":
             self.lines(values)
         else:
-            self.document(values)
+            self.document(values if document is None else document)
 
     def table(self, header: Sequence[str], rows: Sequence[Sequence[object]]) -> None:
         """Print a human-readable table with aligned columns."""
@@ -104,6 +107,13 @@ class Output:
         """Print a human-readable message on stderr, unless --quiet is set."""
         if not self.quiet:
             print(one_line(text), file=sys.stderr)
+
+    def answer(self, document: object, text: object) -> None:
+        """Print what a command was asked for on stdout: `document` in JSON, and otherwise `text`."""
+        if self.is_json:
+            self.document(document)
+        else:
+            print(text)
 
     def result(self, document: object, text: str, result_id: str | None = None) -> None:
         """Print the result of a change: `document` in JSON, and otherwise `text` as a notice.

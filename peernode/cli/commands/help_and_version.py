@@ -77,10 +77,7 @@ def describe_parameter(param: click.Parameter) -> dict[str, Any]:
 @client_command("version")
 def version(context: Context) -> None:
     """Show the version of peernode."""
-    if context.output.is_json:
-        context.output.document({"version": VERSION})
-    else:
-        print(f"peernode {VERSION}")
+    context.output.answer({"version": VERSION}, f"peernode {VERSION}")
 
 
 @client_command("completion")
@@ -102,10 +99,7 @@ def completion(context: Context, shell: str) -> None:
     script = completion_class(
         click.get_current_context().find_root().command, {}, "peernode", "_PEERNODE_COMPLETE"
     ).source()
-    if context.output.is_json:
-        context.output.document({"shell": shell, "script": script})
-    else:
-        print(script)
+    context.output.answer({"shell": shell, "script": script}, script)
 
 
 COMMANDS = {"help": show_help, "version": version, "completion": completion}

@@ -268,10 +268,8 @@ def voters(context: Context, name: str, members: str | None, force: bool) -> Non
         else:
             info = node.set_voters(name, argument_parsers.split_list(members), force=force)
     output = context.output
-    if output.form == "json":
-        output.document({name: info[name] for name in ("name", "epoch", "voters", "forced")})
-    elif output.form == "jsonl":
-        output.lines(info["voters"])
+    if output.is_json:
+        output.json_list(info["voters"], {name: info[name] for name in ("name", "epoch", "voters", "forced")})
     else:
         rows = [
             (

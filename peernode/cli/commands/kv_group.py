@@ -54,10 +54,7 @@ def incr(
         value = node.incr(
             fsencode(key), by, keyspace=keyspace, ttl=None if ttl is None else ttl / 1000, decide=decide
         )
-    if context.output.is_json:
-        context.output.document({"value": value})
-    else:
-        print(value)
+    context.output.answer({"value": value}, value)
 
 
 @client_command("touch")

@@ -41,10 +41,8 @@ def history(context: Context, prefix: str, since: str | None, keyspace: str | No
             fsencode(prefix), keyspace=keyspace, since=time_s(context, node, "--since", since)
         )
         records_by_time = sorted(records, key=lambda record: record["at_ms"])
-    if output.form == "jsonl":
-        output.lines(map(record_json, records_by_time))
-    elif output.is_json:
-        output.document(list(map(record_json, records_by_time)))
+    if output.is_json:
+        output.json_list(list(map(record_json, records_by_time)))
     elif records_by_time:
         output.table(("TIME", "CHANGE", "BY", "KEY", "VALUE BEFORE"), list(map(record_row, records_by_time)))
     else:

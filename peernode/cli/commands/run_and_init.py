@@ -350,10 +350,7 @@ def init(context: Context, name: str | None, data_dir: Path | None) -> int:
     except StartError as error:
         print_error(context.output, "invalid", str(error), error.hint)
         return error.code
-    if context.output.is_json:
-        context.output.document({"data_dir": str(path)})
-    else:
-        print(path)
+    context.output.answer({"data_dir": str(path)}, path)
     return 0
 
 

@@ -134,9 +134,8 @@ def status(context: Context) -> None:
 @NODES
 def kill(context: Context, nodes: tuple[str, ...]) -> None:
     """Kill nodes with SIGKILL, to simulate a crash."""
-    local = cluster_of(context)
-    local.kill(nodes)
-    show_result(context, local, f"killed {', '.join(nodes)}")
+    cluster_of(context).kill(nodes)
+    show_result(context, f"killed {', '.join(nodes)}")
 
 
 @cluster.subcommand("pause")
@@ -147,18 +146,16 @@ def pause(context: Context, nodes: tuple[str, ...]) -> None:
     The kernel still acknowledges packets sent to a paused node, as it does for a process that is swapping or
     stopped in a debugger.
     """
-    local = cluster_of(context)
-    local.pause(nodes)
-    show_result(context, local, f"paused {', '.join(nodes)}")
+    cluster_of(context).pause(nodes)
+    show_result(context, f"paused {', '.join(nodes)}")
 
 
 @cluster.subcommand("resume")
 @NODES
 def resume(context: Context, nodes: tuple[str, ...]) -> None:
     """Resume paused nodes with SIGCONT."""
-    local = cluster_of(context)
-    local.resume(nodes)
-    show_result(context, local, f"resumed {', '.join(nodes)}")
+    cluster_of(context).resume(nodes)
+    show_result(context, f"resumed {', '.join(nodes)}")
 
 
 @cluster.subcommand("restart")
@@ -168,10 +165,9 @@ def restart(context: Context, nodes: tuple[str, ...]) -> None:
 
     A running node is first stopped with SIGTERM. Each node keeps its data, its address and its injected faults.
     """
-    local = cluster_of(context)
     with interrupt_once():
-        local.restart(nodes)
-    show_result(context, local, f"restarted {', '.join(nodes)}")
+        cluster_of(context).restart(nodes)
+    show_result(context, f"restarted {', '.join(nodes)}")
 
 
 class Percent(NumberType):
@@ -210,11 +206,9 @@ def cut(context: Context, one: str, other: str, one_way: bool, loss: int) -> Non
     peernode cluster cut n1 n2 --one-way     (n2 receives nothing from n1)
     peernode cluster cut n1 n2 --loss 20%
     """
-    local = cluster_of(context)
-    local.cut(one, other, one_way=one_way, loss=loss)
+    cluster_of(context).cut(one, other, one_way=one_way, loss=loss)
     show_result(
         context,
-        local,
         f"cut {one} from {other} (100% packet loss)"
         if loss == TOTAL_LOSS
         else f"{loss}% packet loss between {one} and {other}",
@@ -235,9 +229,8 @@ def slow(context: Context, one: str, other: str, delay: int, one_way: bool) -> N
     \b
     peernode cluster slow n1 n2 50ms
     """
-    local = cluster_of(context)
-    local.slow(one, other, delay, one_way=one_way)
-    show_result(context, local, f"{delay} ms of added delay between {one} and {other}")
+    cluster_of(context).slow(one, other, delay, one_way=one_way)
+    show_result(context, f"{delay} ms of added delay between {one} and {other}")
 
 
 @cluster.subcommand("partition")
@@ -252,9 +245,10 @@ def partition(context: Context, groups: tuple[str, ...]) -> None:
     peernode cluster partition n1,n2 n3,n4,n5
     peernode cluster partition n1          (n1 alone, the others together)
     """
-    local = cluster_of(context)
-    local.partition([[name.lower() for name in argument_parsers.split_list(group)] for group in groups])
-    show_result(context, local, f"partitioned {' | '.join(groups)}")
+    cluster_of(context).partition(
+        [[name.lower() for name in argument_parsers.split_list(group)] for group in groups]
+    )
+    show_result(context, f"partitioned {' | '.join(groups)}")
 
 
 @cluster.subcommand("heal")
@@ -269,9 +263,8 @@ def heal(context: Context, nodes: tuple[str, ...]) -> None:
     peernode cluster heal
     peernode cluster heal n1 n2
     """
-    local = cluster_of(context)
-    local.heal(nodes)
-    show_result(context, local, "healed")
+    cluster_of(context).heal(nodes)
+    show_result(context, "healed")
 
 
 @cluster.subcommand("logs")
@@ -300,7 +293,6 @@ def down(context: Context, purge: bool) -> None:
     local.down(purge=purge)
     show_result(
         context,
-        local,
         "stopped all nodes and deleted their data directories"
         if purge
         else f"stopped all nodes; their data is in {local.directory}",
@@ -311,20 +303,18 @@ def cluster_of(context: Context) -> LocalCluster:
     return LocalCluster(context.cluster or "dev", context.note)
 
 
-def show_result(context: Context, local: LocalCluster, message: str) -> None:
+def show_result(context: Context, message: str) -> None:
     """Print the state of the whole cluster if the output format is JSON, and otherwise `message`."""
     if context.output.is_json:
-        show(context, local)
+        show(context, cluster_of(context))
     else:
         context.output.notice(message)
 
 
 def show(context: Context, local: LocalCluster) -> None:
     nodes = local.nodes()
-    if context.output.form == "json":
-        context.output.document({"cluster": local.name, "dir": str(local.directory), "nodes": nodes})
-    elif context.output.form == "jsonl":
-        context.output.lines(nodes)
+    if context.output.is_json:
+        context.output.json_list(nodes, {"cluster": local.name, "dir": str(local.directory), "nodes": nodes})
     else:
         frontends = [frontend for frontend in FRONTENDS if any(node.get(frontend) for node in nodes)]
         rows = [

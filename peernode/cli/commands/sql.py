@@ -184,7 +184,7 @@ def conflicts(context: Context, database: str) -> None:
     with operator_commands.open_transaction(database) as backend:
         records = operator_commands.conflicts(backend)
     if context.output.is_json or not records:
-        show(context, records, (), [], "no conflicts")
+        context.output.result(json.loads(as_text(records)), "no conflicts")
         return
     for conflict in records:
         state = "is in an unresolved conflict" if conflict["open"] else "has lost a conflict"
@@ -221,7 +221,7 @@ def resolve(context: Context, database: str, conflict_id: str, take: str) -> Non
     """
     with context.connect() as node, operator_commands.open_transaction(database) as backend:
         operator_commands.resolve(backend, node, conflict_id, takes_other=take == "other")
-    show_success(context, "settled", "resolved the conflict")
+    context.output.result({"settled": True}, "resolved the conflict")
 
 
 @client_command("unsync")
@@ -236,22 +236,7 @@ def unsync(context: Context, database: str) -> None:
     """
     with operator_commands.open_transaction(database, writes=True) as backend, backend.claim():
         backend.drop_internal_tables()
-    show_success(context, "unsynced", "removed the triggers and internal tables of `sql sync`")
-
-
-def show(
-    context: Context,
-    items: list[dict[str, Any]],
-    header: tuple[str, ...],
-    cells: list[Any],
-    empty_message: str,
-) -> None:
-    if context.output.is_json:
-        context.output.document(json.loads(as_text(items)))
-    elif cells:
-        context.output.table(header, cells)
-    else:
-        context.output.notice(empty_message)
+    context.output.result({"unsynced": True}, "removed the triggers and internal tables of `sql sync`")
 
 
 def show_findings(context: Context, findings: list[verifying.SyncFinding], empty_message: str) -> None:
@@ -259,11 +244,10 @@ def show_findings(context: Context, findings: list[verifying.SyncFinding], empty
         (finding["table"] or "-", as_text(finding["key"])[1:-1] or "-", finding["status"], finding["why"])
         for finding in findings
     ]
-    show(context, findings, ("TABLE", "KEY", "STATUS", "WHY"), cells, empty_message)
-
-
-def show_success(context: Context, field: str, message: str) -> None:
-    context.output.result({field: True}, message)
+    if cells and not context.output.is_json:
+        context.output.table(("TABLE", "KEY", "STATUS", "WHY"), cells)
+    else:
+        context.output.result(json.loads(as_text(findings)), empty_message)
 
 
 for each in (keep, sync, status, verify, history, recover, conflicts, resolve, unsync):

@@ -65,10 +65,8 @@ def status(context: Context, of_keys: bool, prefix: str, keyspace: str | None) -
         report: SyncStatus = node.call("sync.status", bridges=True)
     output, remaining = context.output, report["bytes_remaining"]
     is_receiving = bool(remaining or report["pending_blobs"])
-    if output.form == "json":
-        output.document(report)
-    elif output.form == "jsonl":
-        output.lines(report["peers"])
+    if output.is_json:
+        output.json_list(report["peers"], report)
     elif not report["peers"]:
         output.notice("there is no other node")
     else:
@@ -89,10 +87,9 @@ def show_keys(context: Context, prefix: bytes, keyspace: str | None) -> None:
     with context.connect() as node:
         records = list(key_statuses(node, prefix, keyspace))
     output = context.output
-    if output.form == "json":
-        output.document({"items": [jsonable(record) for record in records]})
-    elif output.form == "jsonl":
-        output.lines(jsonable(record) for record in records)
+    if output.is_json:
+        items = [jsonable(record) for record in records]
+        output.json_list(items, {"items": items})
     elif not records:
         output.notice("this node has no matching keys")
     else:

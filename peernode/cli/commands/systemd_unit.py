@@ -248,10 +248,7 @@ def uninstall(name: str, parsed: click.Context, form: Output) -> None:
                 code=error.code,
                 hint="when the daemon is running, run as its user: peernode health --seen",
             ) from None
-    if form.is_json:
-        form.document({"name": f"{name}.service"})
-    else:
-        print(f"{name}.service")
+    form.answer({"name": f"{name}.service"}, f"{name}.service")
 
 
 def unit_name(command: str, parsed: click.Context) -> str:

@@ -89,10 +89,7 @@ def create(context: Context, ttl: int, uses: int) -> None:
     `peernode invite` prints the complete join command instead.
     """
     created = make_ticket(context, ttl, uses)
-    if context.output.is_json:
-        context.output.document(created)
-    else:
-        print(created["ticket"])
+    context.output.answer(created, created["ticket"])
 
 
 @ticket.subcommand("list")
