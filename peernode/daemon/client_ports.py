@@ -28,7 +28,7 @@ from ..service_keys import is_dns_label
 from ..text.file_names import shown_name
 from ..text.pasted_input import NotUtf8Error, as_utf8
 from .console import print_notice, warn_if_public
-from .fatal_errors import StartError, caused_by_option
+from .fatal_errors import InvalidOption, StartError, caused_by_option, parsing_option
 from .listen_errors import listen_error
 
 PASSWORD_BYTES_MAX = 1024
@@ -58,29 +58,26 @@ def load_tls(options: RunOptions, log: Log, environment: Environment) -> ServerC
     if options.tls_cert is None and options.tls_key is None:
         return None
     if options.no_tls:
-        raise StartError(
+        raise InvalidOption(
             "--no-tls cannot be combined with --tls-cert or --tls-key",
             "to use TLS, leave out --no-tls",
-            code=2,
         )
     if options.tls_cert is None or options.tls_key is None:
-        raise StartError(
+        raise InvalidOption(
             "--tls-cert and --tls-key must be given together",
             "if one file contains both the certificate and its key, pass it to both options",
-            code=2,
         )
     if options.redis is None and options.redis_cluster is None and options.http is None:
-        raise StartError(
+        raise InvalidOption(
             "--tls-cert was given, but there is no Redis or HTTP port",
             "add --redis, --redis-cluster or --http; links between nodes always use the cluster's own certificates",
-            code=2,
         )
     try:
         certificate = ServerCertificate(
             options.tls_cert, options.tls_key, log, lambda: environment.now().wall_ms
         )
     except CertificateFileError as error:
-        raise StartError(str(error), error.hint, code=2) from None
+        raise InvalidOption(str(error), error.hint) from None
     warn_if_public(options.tls_key, "TLS key", "impersonate this node")
     return certificate
 
@@ -90,17 +87,15 @@ def open_redis(options: RunOptions) -> redis.RedisConfig | None:
     """Open the Redis ports, or return None if neither was requested. Raises `StartError`."""
     if options.redis_cluster is None and options.redis_cluster_advertise is not None:
         with caused_by_option("redis_cluster_advertise"):
-            raise StartError(
+            raise InvalidOption(
                 "--redis-cluster is missing, but --redis-cluster-advertise was given",
                 "add --redis-cluster to serve Redis Cluster clients",
-                code=2,
             )
     if options.redis is None and options.redis_cluster is None:
         if options.redis_password_file is not None or options.redis_databases or options.redis_locks:
-            raise StartError(
+            raise InvalidOption(
                 "--redis is missing, but other --redis-* options were given",
                 "add --redis to serve Redis clients",
-                code=2,
             )
         return None
     listener = None
@@ -130,10 +125,9 @@ def advertised_redis_address(listener: Listener, advertise: str | None) -> str:
     if advertise is not None:
         host, port = split_option("--redis-cluster-advertise", advertise, port, host)
         if port == 0 or len(host) > ADDRESS_CHARS_MAX - 2:
-            raise StartError(
+            raise InvalidOption(
                 f"cannot advertise {advertise}: Redis clients cannot connect to that address",
                 "specify an address of this machine that the clients can reach",
-                code=2,
             )
     return f":{port}" if host in WILDCARD_HOSTS else join_address(host, port)
 
@@ -143,18 +137,15 @@ def open_http(options: RunOptions, certificate: ServerCertificate | None) -> htt
     """Open the HTTP port, or return None if `--http` was not given. Raises `StartError`."""
     if options.http is None:
         if options.http_token_file is not None or options.http_hosts:
-            raise StartError(
-                "--http is missing, but other --http-* options were given", "add --http to serve HTTP", code=2
+            raise InvalidOption(
+                "--http is missing, but other --http-* options were given", "add --http to serve HTTP"
             )
         return None
     listener, token = open_port(HTTP, options.http, options.http_token_file, options)
     names = {"localhost", socket.gethostname()}
     for address in filter(None, (options.http, options.advertise, *options.http_hosts)):
-        try:
+        with caused_by_option("http_hosts"), parsing_option("--http-host: "):
             names.add(split_address(address)[0])
-        except ValueError as error:
-            with caused_by_option("http_hosts"):
-                raise StartError(f"--http-host: {error}", code=2) from None
     hosts = frozenset(name.lower().removesuffix(".") for name in names)
     return http.HttpConfig(listener, token, hosts, certificate, options.socket_group)
 
@@ -174,7 +165,7 @@ def open_dns(options: RunOptions) -> dns.DnsConfig | None:
     """Open the DNS port for TCP and UDP, or return None if `--dns` was not given. Raises `StartError`."""
     if options.dns is None:
         if options.dns_domain is not None:
-            raise StartError("--dns is missing, but --dns-domain was given", "add --dns to serve DNS", code=2)
+            raise InvalidOption("--dns is missing, but --dns-domain was given", "add --dns to serve DNS")
         return None
     domain = dns_domain(options)
     host, port = split_option("--dns", options.dns, dns.DEFAULT_PORT)
@@ -203,10 +194,9 @@ def open_dns(options: RunOptions) -> dns.DnsConfig | None:
 def dns_domain(options: RunOptions) -> str:
     domain = dns.DEFAULT_DOMAIN if options.dns_domain is None else options.dns_domain.removesuffix(".")
     if len(domain) > DNS_DOMAIN_CHARS_MAX or not all(map(is_dns_label, domain.split("."))):
-        raise StartError(
+        raise InvalidOption(
             f"--dns-domain: {options.dns_domain!r} is not a domain name of at most {DNS_DOMAIN_CHARS_MAX} characters",
             f"use letters, digits and hyphens, separated by dots, as in {dns.DEFAULT_DOMAIN}",
-            code=2,
         )
     return domain.lower()
 
@@ -241,10 +231,9 @@ def check_no_shared_passwords(options: RunOptions) -> None:
         if options.require_user and file is not None:
             option = "--" + field.replace("_", "-")
             with caused_by_option(field, "require_user"):
-                raise StartError(
+                raise InvalidOption(
                     f"--require-user cannot be combined with {option}, whose clients name no user",
                     f"remove {option}, and give each client a password from: peernode user password NAME",
-                    code=2,
                 )
 
 
@@ -253,12 +242,11 @@ def check_exposed_port(port: PortOptions, address: str, options: RunOptions) -> 
     exposed = f"{port.option} {address}: other machines can reach this address"
     if not options.require_user:
         hint = f"add {port.secret_option} F, or listen on 127.0.0.1; if all clients are users, add --require-user"
-        raise StartError(f"{exposed}, and there is no {port.secret}", hint, code=2)
+        raise InvalidOption(f"{exposed}, and there is no {port.secret}", hint)
     if options.tls_cert is None and not options.no_tls:
-        raise StartError(
+        raise InvalidOption(
             f"{exposed}, and with --require-user their passwords would be sent without TLS",
             "add --tls-cert F --tls-key F, or --no-tls if a proxy or the network encrypts the connections",
-            code=2,
         )
 
 
@@ -268,13 +256,12 @@ def read_password(path: Path, option: str = "--redis-password-file") -> bytes:
         with path.open("rb") as file:
             password, *_ = as_utf8(file.read(PASSWORD_FILE_BYTES_MAX)).splitlines() or [b""]
     except OSError as error:
-        raise StartError(f"{option} {shown_name(path)}: {error.strerror}", code=2) from None
+        raise InvalidOption(f"{option} {shown_name(path)}: {error.strerror}") from None
     except NotUtf8Error as error:
-        raise StartError(f"{option} {path} is {error}", code=2) from None
+        raise InvalidOption(f"{option} {path} is {error}") from None
     if not 0 < len(password) <= PASSWORD_BYTES_MAX:
-        raise StartError(
+        raise InvalidOption(
             f"{path} has no password in its first line, or the password is longer than {PASSWORD_BYTES_MAX} bytes",
-            code=2,
         )
     if password.lstrip().startswith(COMMENT_MARKS):
         print_notice(
@@ -290,7 +277,5 @@ def read_password(path: Path, option: str = "--redis-password-file") -> bytes:
 
 def split_option(option: str, address: str, port: int, host: str = "127.0.0.1") -> tuple[str, int]:
     """Parse the address given with `option`. `port` and `host` are the defaults. Raises `StartError`."""
-    try:
+    with parsing_option(f"{option}: "):
         return split_address(address, port, host)
-    except ValueError as error:
-        raise StartError(f"{option}: {error}", code=2) from None

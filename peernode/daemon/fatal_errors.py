@@ -56,6 +56,22 @@ class StartError(Exception):
         """The fields of `RunOptions` that may have caused the error, the likeliest first."""
 
 
+class InvalidOption(StartError):
+    """The daemon cannot start with these options. The exit code is that of a usage error."""
+
+    def __init__(self, message: str, hint: str = "") -> None:
+        super().__init__(message, hint, code=2)
+
+
+@contextmanager
+def parsing_option(prefix: str = "") -> Iterator[None]:
+    """Turn a `ValueError` in the block into an `InvalidOption`, whose message begins with `prefix`."""
+    try:
+        yield
+    except ValueError as error:
+        raise InvalidOption(f"{prefix}{error}") from None
+
+
 @contextmanager
 def caused_by_option(*options: str) -> Iterator[None]:
     """Attribute any `StartError` in the block to these options, so that it can cite the configuration file's line."""

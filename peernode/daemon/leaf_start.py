@@ -10,7 +10,7 @@ from ..run_options import RunOptions
 from ..runtime.data_dir import DataDir
 from ..runtime.time_and_random import Environment
 from .bootstrap import JoinRefused, read_ticket
-from .fatal_errors import StartError, caused_by_option
+from .fatal_errors import InvalidOption, StartError, caused_by_option
 from .peer_port import normalize_address
 
 MEMBER_OPTIONS = ("witness", "secret_file", "expect", "redis_cluster")
@@ -21,20 +21,20 @@ def check_role(options: RunOptions, data_dir: DataDir) -> None:
     """Raise `StartError` if the options and the data directory disagree on whether this daemon is a leaf."""
     if data_dir.is_leaf and not options.leaf:
         hint = "start it with --leaf; a member needs another --name or --data-dir"
-        raise StartError(f"{data_dir.path} is the data directory of a leaf", hint, code=2)
+        raise InvalidOption(f"{data_dir.path} is the data directory of a leaf", hint)
     if not options.leaf:
         return
     for option in MEMBER_OPTIONS:
         with caused_by_option(option, "leaf"):
             if getattr(options, option):
                 why = f"--{option.replace('_', '-')} is for members, and cannot be used with --leaf"
-                raise StartError(why, code=2)
+                raise InvalidOption(why)
     with caused_by_option("leaf"):
         if data_dir.is_member and not data_dir.is_leaf:
             hint = "omit --leaf; a leaf needs another --name or --data-dir"
-            raise StartError(f"{data_dir.path} is the data directory of a member", hint, code=2)
+            raise InvalidOption(f"{data_dir.path} is the data directory of a member", hint)
         if not data_dir.is_leaf and options.ticket is None:
-            raise StartError("the first start of a leaf needs --ticket", INVITE_HINT, code=2)
+            raise InvalidOption("the first start of a leaf needs --ticket", INVITE_HINT)
 
 
 async def ensure_enrolled(
@@ -49,7 +49,7 @@ async def ensure_enrolled(
                 await enroll(data_dir, read_ticket(options.ticket), seeds, environment, log)
         except TicketWithoutUser:
             why = "a leaf needs the ticket of a user, and this one has none"
-            raise StartError(why, INVITE_HINT, code=2) from None
+            raise InvalidOption(why, INVITE_HINT) from None
         except JoinRefused as invalid:
             raise StartError(str(invalid), INVITE_HINT, code=7) from None
         except NotAllowed as refusal:

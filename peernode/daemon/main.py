@@ -49,7 +49,14 @@ from .bootstrap import JoinRefused, change_cluster, create_cluster, join_cluster
 from .client_ports import check_no_shared_passwords, load_tls, open_dns, open_http, open_redis, reopened_http
 from .console import notice_if_slow, print_line, print_notice
 from .existing_cluster_hint import confirm_second_cluster, suggest_existing_nodes
-from .fatal_errors import StartError, caused_by_option, describe_fatal_error, is_corruption
+from .fatal_errors import (
+    InvalidOption,
+    StartError,
+    caused_by_option,
+    describe_fatal_error,
+    is_corruption,
+    parsing_option,
+)
 from .http_frontend import answering_probes
 from .leaf_start import check_role, ensure_enrolled
 from .local_socket import open_socket_or_spare, remove_socket
@@ -242,7 +249,7 @@ def open_listeners(
 def check_own_tags(options: RunOptions) -> None:
     """Raise `StartError` if the tags in the options are invalid."""
     if why := check_tags(options.tags):
-        raise StartError(why, code=2)
+        raise InvalidOption(why)
 
 
 def node_tags(options: RunOptions, http: HttpConfig | None) -> dict[str, str]:
@@ -250,7 +257,7 @@ def node_tags(options: RunOptions, http: HttpConfig | None) -> dict[str, str]:
     tags = options.tags if http is None else http.tags | options.tags
     if why := check_tags(tags):
         hint = "--http adds one tag, or two with TLS, which count towards the limit on a node's tags"
-        raise StartError(why, hint, code=2)
+        raise InvalidOption(why, hint)
     return tags
 
 
@@ -407,10 +414,8 @@ def print_cluster_key_notice(data_dir: DataDir) -> None:
 @caused_by_option("socket_group")
 def shared_group(options: RunOptions) -> int | None:
     """Return the id of the Unix group that may use the local socket, or None without `--socket-group`."""
-    try:
+    with parsing_option("--socket-group: "):
         return None if options.socket_group is None else group_id(options.socket_group)
-    except ValueError as error:
-        raise StartError(f"--socket-group: {error}", code=2) from None
 
 
 def open_faults() -> FaultInjector | None:
@@ -456,10 +461,8 @@ def data_dir_path(options: RunOptions) -> Path:
     """Return the directory of `--data-dir`, or else the default one for the cluster and the name of the node."""
     if options.data_dir is not None:
         return options.data_dir.absolute()
-    try:
+    with parsing_option():
         return daemon_registry.data_dir(options.cluster, node_name(options))
-    except ValueError as error:
-        raise StartError(str(error), code=2) from None
 
 
 def with_name(options: RunOptions) -> RunOptions:
@@ -492,10 +495,8 @@ def node_name(options: RunOptions) -> str:
             "".join(c if c.isalnum() and c.isascii() else "-" for c in host).strip("-")[:NAME_CHARS_MAX]
             or "node"
         )
-    try:
+    with parsing_option():
         return daemon_registry.check_name(name)
-    except ValueError as error:
-        raise StartError(str(error), code=2) from None
 
 
 def first_exception(error: BaseException) -> BaseException:

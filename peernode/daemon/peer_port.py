@@ -15,7 +15,7 @@ from ..net.local_addresses import WILDCARD_HOSTS, reaches_listener
 from ..run_options import RunOptions
 from ..runtime.data_dir import DataDir
 from .advertise import LOOPBACK, own_host
-from .fatal_errors import StartError, caused_by_option
+from .fatal_errors import InvalidOption, caused_by_option, parsing_option
 from .listen_errors import listen_error
 
 DEFAULT_PORTS = range(DEFAULT_PORT, DEFAULT_PORT + 100)
@@ -108,10 +108,9 @@ def advertised_address(options: RunOptions, port: int) -> str | None:
         return None
     endpoint = split_checked(options.advertise, port, own_host(()))
     if endpoint[0] in WILDCARD_HOSTS or endpoint[1] == 0:
-        raise StartError(
+        raise InvalidOption(
             f"cannot advertise {options.advertise}: other nodes cannot connect to that address",
             "specify an address of this machine that other nodes can reach",
-            code=2,
         )
     return join_address(*endpoint)
 
@@ -120,10 +119,8 @@ def split_checked(
     address: str, port_if_none: int = DEFAULT_PORT, host_if_none: str = LOOPBACK
 ) -> tuple[str, int]:
     """Return the host and the port of an address that the user gave. Raises `StartError` if it is invalid."""
-    try:
+    with parsing_option():
         return split_address(address, port_if_none, host_if_none)
-    except ValueError as error:
-        raise StartError(str(error), code=2) from None
 
 
 def normalize_address(address: str) -> str:

@@ -23,7 +23,7 @@ from ..runtime.runtime import Runtime
 from ..runtime.secret_file import SecretFileError, read_secret
 from ..runtime.time_and_random import Environment, sleep_aligned
 from .console import print_notice, warn_if_public
-from .fatal_errors import StartError, caused_by_option
+from .fatal_errors import InvalidOption, caused_by_option
 
 
 @caused_by_option("secret_file", "expect")
@@ -32,16 +32,16 @@ def load_secret(options: RunOptions) -> ClusterSecret | None:
     if (path := options.secret_file) is None:
         if options.expect is not None:
             hint = "create one with: peernode secret create FILE --new-key cluster.key"
-            raise StartError("--expect requires a cluster secret, given with --secret-file", hint, code=2)
+            raise InvalidOption("--expect requires a cluster secret, given with --secret-file", hint)
         return None
     if options.ticket is not None:
-        raise StartError("--secret-file and --ticket cannot be combined", "leave out the ticket", code=2)
+        raise InvalidOption("--secret-file and --ticket cannot be combined", "leave out the ticket")
     if options.expect is not None and options.expect > MEMBERS_MAX:
-        raise StartError(f"--expect is too large: a cluster has at most {MEMBERS_MAX} members", code=2)
+        raise InvalidOption(f"--expect is too large: a cluster has at most {MEMBERS_MAX} members")
     try:
         secret = read_secret(path)
     except SecretFileError as error:
-        raise StartError(str(error), error.hint, code=2) from None
+        raise InvalidOption(str(error), error.hint) from None
     warn_if_public(path, "secret file", "join the cluster")
     return secret
 
@@ -60,12 +60,11 @@ def enroll(data_dir: DataDir, secret: ClusterSecret, environment: Environment) -
     if data_dir.is_member:
         chain = data_dir.chains().chain
         if is_foreign:
-            raise StartError(
+            raise InvalidOption(
                 f"the secret is for another cluster ({secret.cluster_id.hex()}) than the node in {data_dir.path} "
                 f"({cluster_of(chain).hex()})",
                 "use a secret of the node's cluster (peernode secret create FILE --key cluster.key), "
                 "or an empty data directory",
-                code=2,
             )
         if chain[1:] == secret.chain or not data_dir.is_from_secret or data_dir.known_peers() is not None:
             return

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from ..run_options import RunOptions
 from ..runtime.data_dir import DataDir
-from .fatal_errors import StartError, caused_by_option
+from .fatal_errors import InvalidOption, caused_by_option
 
 
 @caused_by_option("witness")
@@ -20,22 +20,17 @@ def is_witness(options: RunOptions, data_dir: DataDir) -> bool:
     if not (options.witness or data_dir.is_witness):
         return False
     if options.redis is not None or options.redis_cluster is not None or not options.votes:
-        raise StartError(
+        raise InvalidOption(
             "a witness cannot run with a Redis port or --no-voter: it only votes, and serves no keys",
             "leave out --redis, --redis-cluster and --no-voter",
-            code=2,
         )
     if options.dns is not None:
-        raise StartError(
-            "a witness cannot serve DNS: it does not store the services", "leave out --dns", code=2
-        )
+        raise InvalidOption("a witness cannot serve DNS: it does not store the services", "leave out --dns")
     if not (data_dir.is_member or options.seeds or options.ticket):
-        raise StartError(
-            "a witness can join a cluster, but cannot create one", "add --ticket or --seed", code=2
-        )
+        raise InvalidOption("a witness can join a cluster, but cannot create one", "add --ticket or --seed")
     if not data_dir.is_witness and data_dir.database.exists():
         hint = "make that member leave, and start the witness with another --name or --data-dir"
-        raise StartError(
-            f"cannot start a witness: {data_dir.path} is the data directory of a full member", hint, code=2
+        raise InvalidOption(
+            f"cannot start a witness: {data_dir.path} is the data directory of a full member", hint
         )
     return True
