@@ -10,9 +10,8 @@ from __future__ import annotations
 from ..resp.encoder import OK, ONE, ZERO, CommandError, bulk, error, number, simple
 from ..resp.numbers import parse_int
 from ..session import RedisSession
-from .expiry import parse_deadline_ms
 from .scripts import ScriptInvocation, resolve_script_command
-from .strings import EXPIRY_OPTIONS, parse_set_options
+from .strings import parse_set_options
 
 UNSUPPORTED_ON_LOCK = (
     "ERR this key is a lock (--redis-locks): it supports only SET key token NX PX ms, GET, EXISTS, TTL, "
@@ -80,11 +79,7 @@ class ScratchLock:
     def _set(self, token: bytes, arguments: list[bytes]) -> bytes | None:
         options, ttl_ms = parse_set_options(arguments, (b"NX", b"XX"), b""), 0
         if options.expiry is not None:
-            unit, time = options.expiry
-            ttl_ms = (
-                parse_deadline_ms(self._session, "set", time, *EXPIRY_OPTIONS[unit])
-                - self._session.context.time_ms
-            )
+            ttl_ms = options.deadline_ms(self._session, "set") - self._session.context.time_ms
         if (b"XX" if self.token is None else b"NX") in options.flags:
             return None
         self._update(token, ttl_ms)

@@ -28,10 +28,9 @@ from ..globs import compile_glob
 from ..interfaces import DeferredReply
 from ..resp.encoder import OK, ONE, ZERO, CommandError, error, number
 from ..session import Command, RedisSession, command_group
-from .expiry import parse_deadline_ms
 from .lock_script_runner import UNSUPPORTED_ON_LOCK, ScratchLock
 from .scripts import ScriptInvocation, parse_invocation, run_with_budget
-from .strings import EXPIRY_OPTIONS, parse_set_options
+from .strings import parse_set_options
 
 UNKNOWN_HOLDER = b"\xffsomebody"
 """The placeholder token of a lock that another client has just won, or that was granted across a partition."""
@@ -226,10 +225,7 @@ def put(session: RedisSession, key: bytes, arguments: list[bytes]) -> DeferredRe
     options = parse_set_options(arguments[3:], (b"NX", b"XX", b"GET", b"KEEPTTL"), b"KEEPTTL")
     if options.flags != {b"NX"} or options.expiry is None:
         raise CommandError(UNSUPPORTED_ON_LOCK)
-    ttl_ms = (
-        parse_deadline_ms(session, "set", options.expiry[1], *EXPIRY_OPTIONS[options.expiry[0]])
-        - session.context.time_ms
-    )
+    ttl_ms = options.deadline_ms(session, "set") - session.context.time_ms
     if ttl_ms != clamp_ttl_ms(ttl_ms):
         raise CommandError(ttl_range_error(ttl_ms))
     return LockCommand(session, key).acquire(arguments[2], ttl_ms)

@@ -32,6 +32,13 @@ class SetOptions(NamedTuple):
     flags: frozenset[bytes]
     expiry: tuple[bytes, bytes] | None
 
+    def deadline_ms(self, session: RedisSession, command: str, key: bytes = b"") -> int:
+        """Return the time at which the key expires, or 0 without an expiry option. See `parse_deadline_ms`."""
+        if self.expiry is None:
+            return 0
+        option, text = self.expiry
+        return parse_deadline_ms(session, command, text, *EXPIRY_OPTIONS[option], key)
+
 
 def parse_set_options(
     arguments: list[bytes], allowed: tuple[bytes, ...], no_expiry_flag: bytes
@@ -75,11 +82,7 @@ def set_(session: RedisSession, arguments: list[bytes]) -> bytes:
         session.database.put(arguments[1], arguments[2])
         return OK
     options = parse_set_options(arguments[3:], (b"NX", b"XX", b"GET", b"KEEPTTL"), b"KEEPTTL")
-    expires_ms = (
-        parse_deadline_ms(session, "set", options.expiry[1], *EXPIRY_OPTIONS[options.expiry[0]], arguments[1])
-        if options.expiry
-        else 0
-    )
+    expires_ms = options.deadline_ms(session, "set", arguments[1])
     return _set(session, arguments[1], arguments[2], options.flags, expires_ms)
 
 
@@ -146,9 +149,7 @@ def getex(session: RedisSession, arguments: list[bytes]) -> bytes:
     if entry is None:
         return session.null
     if options.expiry is not None:
-        expires_ms = parse_deadline_ms(
-            session, "getex", options.expiry[1], *EXPIRY_OPTIONS[options.expiry[0]], arguments[1]
-        )
+        expires_ms = options.deadline_ms(session, "getex", arguments[1])
         if expires_ms <= session.context.time_ms:
             session.database.delete(arguments[1])
         else:
