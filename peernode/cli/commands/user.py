@@ -317,13 +317,13 @@ def parse_scope(
     """Convert the options that name a scope to parameters of `user.grant`."""
     if prefix and not keyspace:
         raise click.UsageError("--prefix needs --keyspace, for example --keyspace default")
-    encoded = fsencode
+
     flags = {"all-keys": all_keyspaces, "status": status, "scripts": scripts}
     scopes: list[dict[str, Any]] = [
         *map(keyspace_scope, keyspace),
-        *({"scope": "keys", "keyspace": "locks", "prefix": encoded(text)} for text in locks),
+        *({"scope": "keys", "keyspace": "locks", "prefix": fsencode(text)} for text in locks),
         *map(topics_scope, topics),
-        *({"scope": "cache", "prefix": encoded(text)} for text in cache),
+        *({"scope": "cache", "prefix": fsencode(text)} for text in cache),
         *({"scope": scope} for scope, is_given in flags.items() if is_given),
     ]
     if len(scopes) != 1 or len(prefix) > 1:
@@ -331,7 +331,7 @@ def parse_scope(
             "a grant has exactly one scope: --keyspace NAME [--prefix PREFIX], --all-keyspaces, --locks PREFIX, "
             "--topics PREFIX, --cache PREFIX, --status or --scripts"
         )
-    return {**scopes[0], "prefix": encoded(prefix[0])} if prefix else scopes[0]
+    return {**scopes[0], "prefix": fsencode(prefix[0])} if prefix else scopes[0]
 
 
 def keyspace_scope(keyspace: str) -> dict[str, Any]:

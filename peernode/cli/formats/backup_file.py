@@ -93,28 +93,17 @@ class BackupWriter:
 
     def add_keyspace(self, definition: Keyspace) -> None:
         """Write a keyspace definition. Its voters are included only if the operator chose them explicitly."""
+        fields: dict[str, object] = {"keyspace": definition["name"], "policy": definition["policy"]}
         if placement := definition.get("placement"):
-            parameters = {
+            fields["policy"] = SHARDED
+            fields |= {
                 "shards": placement["shards"],
                 "replicas": placement["replicas"],
                 "on": placement["on"],
             }
-            self.add_line(encode_line({"keyspace": definition["name"], "policy": SHARDED, **parameters}))
-            return
-        explicit = (
-            {}
-            if definition.get("picked", True)
-            else {"voters": [voter["name"] for voter in definition["voters"]]}
-        )
-        self.add_line(
-            encode_line(
-                {
-                    "keyspace": definition["name"],
-                    "policy": definition["policy"],
-                    **(explicit if definition["voters"] else {}),
-                }
-            )
-        )
+        elif definition["voters"] and not definition.get("picked", True):
+            fields["voters"] = [voter["name"] for voter in definition["voters"]]
+        self.add_line(encode_line(fields))
 
     def add_line(self, content: bytes) -> None:
         self._digest.update(content)
