@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from itertools import islice
 
 from ..activity_reports import LogLine, LogPage
@@ -44,28 +45,18 @@ def read_log_page(api: Api, after: str | None, last: int) -> LogPage:
     now = api.now()
     correction_ms = api.node.time_ms(now) - now.wall_ms
     lines: list[LogLine] = []
+
+    def add_line(at_ms: int, level: str, event: str, fields: Mapping[str, str]) -> None:
+        texts = {name: escape_non_utf8(text) for name, text in fields.items()}
+        lines.append({"at_ms": at_ms + correction_ms, "level": level, "event": event, "fields": texts})
+
     if line_number < first:
-        lost = {"lines": str(first - line_number)}
-        lines.append(
-            {
-                "at_ms": buffered[0].at_ms + correction_ms,
-                "level": "warning",
-                "event": "log.lost",
-                "fields": lost,
-            }
-        )
+        add_line(buffered[0].at_ms, "warning", "log.lost", {"lines": str(first - line_number)})
     line_number, chars = max(line_number, first), 0
-    for at_ms, level, event, fields in islice(buffered, line_number - first, None):
+    for line in islice(buffered, line_number - first, None):
         if chars > LOG_PAGE_CHARS_MAX:
             break
-        lines.append(
-            {
-                "at_ms": at_ms + correction_ms,
-                "level": level,
-                "event": event,
-                "fields": {name: escape_non_utf8(text) for name, text in fields.items()},
-            }
-        )
+        add_line(*line)
         line_number, chars = line_number + 1, chars + len(str(lines[-1]))
     return {
         "name": api.node.config.name,

@@ -405,12 +405,8 @@ def apply_revocations(
         outcomes.append(outcome)
         if len(outcomes) < len(revocations):
             return
-        if (
-            failure := next(
-                (other_outcome for other_outcome in outcomes if not isinstance(other_outcome, Done)), None
-            )
-        ) is not None:
-            on_failure(failure)
+        if failures := [failure for failure in outcomes if not isinstance(failure, Done)]:
+            on_failure(failures[0])
         else:
             api.runtime.start_task(confirm)
 

@@ -146,8 +146,6 @@ def health(api: Api, _: NoParams, respond: Responder[Health], sink: Notification
         response["is_awaited"] = True
     if (silent_ms := CLAIMS.get(api).uplink_silent_ms()) is not None:
         response["member_silent_ms"] = silent_ms
-    respond(
-        {**response, "may_fail": fault_tolerance}
-        if (fault_tolerance := describe_fault_tolerance(api))
-        else response
-    )
+    if fault_tolerance := describe_fault_tolerance(api):
+        response["may_fail"] = fault_tolerance
+    respond(response)
