@@ -24,7 +24,7 @@ from ..global_options import Context, client_command
 from ..history_notices import NO_HISTORY, keeps_history
 from ..output import printable
 from ..transfer_summary import TransferSummary
-from .kv_crud import KEYSPACE, read_value, sibling_json, value_cell
+from .kv_crud import KEYSPACE, read_value, seen_option, sibling_json, value_cell
 
 if TYPE_CHECKING:
     from ...responses import Sibling, Undecided
@@ -71,10 +71,7 @@ def list_conflicts(context: Context, prefix: str, keyspace: str | None) -> None:
     callback=argument_parsers.version,
     help="Keep this version, as shown by `kv conflicts`.",
 )
-@click.option(
-    "--context",
-    "seen",
-    metavar="C",
+@seen_option(
     help="Resolve only the versions that `get --json` showed: pass its `context` field. Later versions are kept.",
 )
 @NO_HISTORY

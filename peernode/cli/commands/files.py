@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -66,6 +67,10 @@ def parse_subdirectory(context: click.Context, _parameter: click.Parameter, text
         raise click.BadParameter(str(error)) from None
 
 
+subdirectory_option = partial(click.option, "--subdirectory", metavar="PATH", callback=parse_subdirectory)
+"""Declares the option that selects a part of the shared directory."""
+
+
 @client_command("keep", WrapperCommand)
 @click.argument(
     "folder", metavar="DIR [-- CMD...]", type=argument_parsers.FileName(file_okay=False, path_type=Path)
@@ -89,10 +94,7 @@ def parse_subdirectory(context: click.Context, _parameter: click.Parameter, text
 @click.option(
     "--receive-only", is_flag=True, is_eager=True, help="Apply the cluster's changes, and send none."
 )
-@click.option(
-    "--subdirectory",
-    metavar="PATH",
-    callback=parse_subdirectory,
+@subdirectory_option(
     help="With --receive-only: DIR gets the content of this subdirectory of the shared directory.",
 )
 def keep(
@@ -190,10 +192,7 @@ def status(context: Context, keyspace: str | None) -> None:
 @keyspace_option(
     help="Keyspace to compare with. Default: the one that `peernode files DIR` last used, otherwise files.",
 )
-@click.option(
-    "--subdirectory",
-    metavar="PATH",
-    callback=parse_subdirectory,
+@subdirectory_option(
     help="Subdirectory to compare with. Default: the one that `peernode files DIR` last used in that keyspace.",
 )
 @click.option(

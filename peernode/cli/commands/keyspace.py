@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+from functools import partial
 
 import click
 
@@ -21,6 +22,9 @@ from ..placement_output import (
     show_members,
     show_shards,
 )
+
+id_option = partial(click.option, "--id", "keyspace_id", required=True, metavar="ID")
+"""Declares the option that selects one of several keyspaces with the same name."""
 
 
 @plain_group
@@ -315,11 +319,7 @@ def primary(context: Context, name: str, member: str | None) -> None:
 
 @keyspace.subcommand("keep")
 @click.argument("name", callback=argument_parsers.text, shell_complete=KEYSPACES)
-@click.option(
-    "--id",
-    "keyspace_id",
-    required=True,
-    metavar="ID",
+@id_option(
     help="Id of the keyspace to keep, as shown by `keyspace ls`.",
 )
 def keep(context: Context, name: str, keyspace_id: str) -> None:
@@ -366,11 +366,7 @@ def vouch(context: Context) -> None:
 
 @keyspace.subcommand("drop")
 @click.argument("name", callback=argument_parsers.text, shell_complete=KEYSPACES)
-@click.option(
-    "--id",
-    "keyspace_id",
-    required=True,
-    metavar="ID",
+@id_option(
     help="Id of the keyspace to drop, as shown by `keyspace ls`.",
 )
 @click.option(

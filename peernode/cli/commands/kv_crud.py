@@ -10,6 +10,7 @@ from collections import Counter
 from collections.abc import Iterator
 from contextlib import closing
 from dataclasses import dataclass, field
+from functools import partial
 from os import fsencode
 from shlex import quote
 from typing import TYPE_CHECKING, Any
@@ -36,6 +37,10 @@ KEYSPACE = keyspace_option(
     shell_complete=KEYSPACES,
     help="Use this keyspace instead of the default one.",
 )
+seen_option = partial(click.option, "--context", "seen", metavar="C")
+"""Declares the option that names the versions that a write replaces."""
+silence_option = partial(click.option, "--silence", type=Duration(), metavar="10s")
+"""Declares the option that hides an ephemeral key while its node is silent."""
 REQUEST_ID = click.option(
     "--request-id",
     metavar="ID",
@@ -73,10 +78,7 @@ CELL_BYTES_MAX = 1000
     help="Return once the write is on disk, or once it is in memory, where a crash may lose it. Default: disk.",
 )
 @REQUEST_ID
-@click.option(
-    "--context",
-    "seen",
-    metavar="C",
+@seen_option(
     help="In a manual keyspace, replace the versions that `get --json` showed: pass its `context` field.",
 )
 @click.option(
@@ -84,10 +86,7 @@ CELL_BYTES_MAX = 1000
     is_flag=True,
     help="Make the key ephemeral: it disappears from all nodes when this node stops, dies or restarts.",
 )
-@click.option(
-    "--silence",
-    type=Duration(),
-    metavar="10s",
+@silence_option(
     help="With --while-alive, also hide the key on any node that has had no contact with this node for this long.",
 )
 @NO_HISTORY

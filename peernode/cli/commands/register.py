@@ -28,7 +28,7 @@ from ..global_options import Context, Duration, WrapperCommand, client_command
 from ..log_timestamps import with_timestamps
 from ..service_checks import Checker, CommandProbe, Probe, Verdict, lacks_password, url_probe
 from .catalog import service_name
-from .kv_crud import KEYSPACE
+from .kv_crud import KEYSPACE, silence_option
 
 DRAIN_MS = 5000
 """The default drain time: longer than resolvers cache an instance, and shorter than `docker stop` waits."""
@@ -88,10 +88,7 @@ ValueOf = Callable[[Verdict], bytes | None]
     "Default: 5s with --service or a check.",
 )
 @KEYSPACE
-@click.option(
-    "--silence",
-    type=Duration(),
-    metavar="10s",
+@silence_option(
     help="Also hide the key on any member that has received nothing from this node for this duration.",
 )
 @click.argument("key", required=False)
