@@ -288,11 +288,7 @@ def recover_current(
             if (why := await_image(page_store, listener)) and not any(
                 map(page_store.has_image, page_store.editions())
             ):
-                raise PeernodeError(
-                    f"the database has not arrived on this node: {why}",
-                    code="unavailable",
-                    hint="check `peernode sync status`, and try again",
-                )
+                raise not_arrived_error(why)
             notes += [f"a later version has not arrived: {why}"] * bool(why)
             warnings += filter(None, [page_store.gap() or deleted_tail(node, keyspace, page_store)])
         try:
@@ -303,11 +299,7 @@ def recover_current(
             warnings.append(error.message)
         if head is None or not head.is_whole:
             if warnings:
-                raise PeernodeError(
-                    f"the database has not arrived on this node: {warnings[0]}",
-                    code="unavailable",
-                    hint="check `peernode sync status`, and try again",
-                )
+                raise not_arrived_error(warnings[0])
             raise NotFound(
                 f"the keyspace {keyspace!r} has no complete database", hint="see `peernode sql status`"
             )
@@ -324,6 +316,11 @@ def recover_current(
         head.writer in absent
     )
     return {"at_ms": head.at_ms, "degraded": bool(warnings), "warnings": warnings + notes}
+
+
+def not_arrived_error(why: str) -> PeernodeError:
+    text = f"the database has not arrived on this node: {why}"
+    return PeernodeError(text, code="unavailable", hint="check `peernode sync status`, and try again")
 
 
 def with_history(file: Path) -> Path:

@@ -154,11 +154,8 @@ def revoke(context: Context, ticket_id: str) -> None:
 def make_ticket(
     context: Context, ttl: int, uses: int, *, client: bool = False, user: str | None = None
 ) -> dict[str, Any]:
-    params: dict[str, Any] = {"client": True} if client else {}
-    if user is not None:
-        params["user"] = user
     with context.connect() as node:
-        created = node.call("ticket.create", ttl_ms=ttl, uses=uses, **params)
+        created = node.call("ticket.create", ttl_ms=ttl, uses=uses, client=client or None, user=user)
     if (hint := created.get("hint")) and not context.output.is_json:
         context.output.notice(hint)
     return dict(created)
