@@ -7,6 +7,7 @@ to its peers. It serves reads of its local data and refuses all other requests u
 from __future__ import annotations
 
 from collections.abc import Callable
+from dataclasses import dataclass
 from random import Random
 
 import trio
@@ -37,41 +38,35 @@ READ_ONLY_HINT = (
 )
 
 
+@dataclass
 class Startup:
     """Creates the protocol core's `Node` with a new run id, which identifies this start of the daemon."""
 
-    def __init__(
-        self,
-        config: Config,
-        keys: Ed25519Keys,
-        location: bytes,
-        reader: StoreReader,
-        writer: StoreWriter,
-        environment: Environment,
-    ) -> None:
-        self._config = config
-        self._keys = keys
-        self._location = location
-        self._reader = reader
-        self._writer = writer
-        self._environment = environment
-        self._random: Random = environment.random()
+    config: Config
+    keys: Ed25519Keys
+    location: bytes
+    reader: StoreReader
+    writer: StoreWriter
+    environment: Environment
+
+    def __post_init__(self) -> None:
+        self._random: Random = self.environment.random()
         # If the disk was too full to replay the journal, its rows are served from memory until the first commit.
-        reader.on_durable(writer.recovery.changes, RECOVERED_SEGMENT)
+        self.reader.on_durable(self.writer.recovery.changes, RECOVERED_SEGMENT)
 
     def create_node(self, *, is_read_only: bool = False) -> Node:
         """Store a new run id and return a node that uses it. Raises `StorageFull`.
 
         With `is_read_only` nothing is stored, and the node must not communicate with peers.
         """
-        wall_ms, is_set_back = self._environment.now().wall_ms, self._writer.is_rolled_back
+        wall_ms, is_set_back = self.environment.now().wall_ms, self.writer.is_rolled_back
         identity, rows = next_identity(
-            self._reader, wall_ms, self._random, self._location, is_rolled_back=is_set_back
+            self.reader, wall_ms, self._random, self.location, is_rolled_back=is_set_back
         )
         if not is_read_only:
-            self._writer.apply([Stage(CommitNumber(0), rows)])
-            self._reader.on_applied(RECOVERED_SEGMENT)
-        return Node(self._config, self._keys, self._reader, self._random, identity, self._environment.now())
+            self.writer.apply([Stage(CommitNumber(0), rows)])
+            self.reader.on_applied(RECOVERED_SEGMENT)
+        return Node(self.config, self.keys, self.reader, self._random, identity, self.environment.now())
 
 
 class ReadOnlyRuntime(Runtime):
