@@ -77,6 +77,13 @@ class Duration(NumberType):
         return duration_ms
 
 
+ARRIVED = click.option(
+    "--arrived",
+    is_flag=True,
+    help="Compare --before with the time at which each state arrived here, and ignore the writer's clock.",
+)
+
+
 def read_time(context: Context, option: str, text: str, now_ms: int) -> int:
     """Parse an option's point in time into Unix milliseconds, and print how it was read. Raises BadParameter.
 
@@ -398,9 +405,8 @@ class CommandGroup(InheritingCommand, click.Group):
 
     def subcommand(self, name: str) -> Callable[[Callable[..., Any]], click.Command]:
         """Like `client_command`, but also add the command to this group."""
-        return lambda function: self.command(name, cls=ClientCommand, params=[*GLOBAL_OPTIONS])(
-            with_context(function)
-        )
+        declare = self.command(name, cls=ClientCommand, params=[*GLOBAL_OPTIONS])
+        return lambda function: declare(with_context(function))
 
     def resolve_command(
         self, context: click.Context, args: list[str]

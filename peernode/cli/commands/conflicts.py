@@ -24,7 +24,7 @@ from ..global_options import Context, client_command
 from ..history_notices import NO_HISTORY, keeps_history
 from ..output import printable
 from ..transfer_summary import TransferSummary
-from .kv_crud import KEYSPACE, read_value, seen_option, sibling_json, value_cell
+from .kv_crud import KEYSPACE, read_value, report_write, seen_option, sibling_json, value_cell
 
 if TYPE_CHECKING:
     from ...responses import Sibling, Undecided
@@ -103,7 +103,7 @@ def resolve(
         version = node.resolve(
             fsencode(key), content, take=take, keyspace=keyspace, context=seen, history=history
         )
-    context.output.result({**as_json("key", fsencode(key)), "version": version}, f"ok {version}", version)
+    report_write(context, key, {"version": version})
 
 
 def fill_in_values(

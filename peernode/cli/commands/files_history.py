@@ -42,7 +42,7 @@ from ...limits import SYNCED_FILE_BYTES_MAX
 from ...text.point_in_time import format_time
 from ...text.progress import ProgressBar, size_text
 from .. import argument_parsers
-from ..global_options import Context, client_command, read_time
+from ..global_options import ARRIVED, Context, client_command, read_time
 from ..output import EXIT_DEGRADED, Output, format_age, iso_time, printable
 
 REFILL_WAIT_S = 15.0
@@ -106,11 +106,7 @@ def history(context: Context, location: Path, path: str | None) -> int:
     metavar="TIME",
     help="Undo the changes since this time, such as 10m, 14:05 or a time from `files history`.",
 )
-@click.option(
-    "--arrived",
-    is_flag=True,
-    help="Compare --before with the time at which each state arrived here, and ignore the writer's clock.",
-)
+@ARRIVED
 @click.option("--dry-run", is_flag=True, help="Only list what would be brought back.")
 def recover(
     context: Context, location: Path, path: str | None, before: str | None, arrived: bool, dry_run: bool

@@ -383,10 +383,7 @@ def drop(context: Context, name: str, keyspace_id: str, purge: bool) -> None:
     peernode keyspace drop bank --id 627e8f2a3f0c1d55
     """
     with context.connect() as node:
-        if purge:
-            node.call("keyspace.drop", name=name, id=keyspace_id, purge=True)
-        else:
-            node.drop_keyspace(name, keyspace_id)
+        node.call("keyspace.drop", name=name, id=keyspace_id, purge=purge or None)
     context.output.result(
         {"name": name, "id": keyspace_id, "dropped": True},
         f"dropped {name} {keyspace_id}" + "; the members are erasing its keys" * purge,

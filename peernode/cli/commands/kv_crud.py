@@ -141,9 +141,7 @@ def set_key(
             **({"while": "node"} if while_alive else {}),
         )
     report_history(context, response.get("history"))
-    context.output.result(
-        {**as_json("key", fsencode(key)), **response}, f"ok {response['version']}", response["version"]
-    )
+    report_write(context, key, response)
 
 
 @click.argument("key", shell_complete=KEYS)
@@ -459,6 +457,12 @@ def decode_cursor(after: str | None) -> bytes | None:
         raise click.UsageError(
             f"--after {after!r} is not a valid cursor; use the `next` field of the previous page"
         ) from None
+
+
+def report_write(context: Context, key: str, response: dict[str, Any]) -> None:
+    """Print the version that a write has given the key, and in JSON the whole response."""
+    version = response["version"]
+    context.output.result({**as_json("key", fsencode(key)), **response}, f"ok {version}", version)
 
 
 def read_value(text: str, bytes_max: int = VALUE_BYTES_MAX) -> bytes:

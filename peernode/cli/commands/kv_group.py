@@ -7,12 +7,11 @@ from os import fsencode
 import click
 
 from ...client.calls.requests import Decide
-from ...text.json_bytes import as_json
 from ..completion import KEYS
 from ..global_options import Context, Duration, client_command, plain_group
 from .conflicts import list_conflicts, resolve
 from .import_export import export_keys, import_keys
-from .kv_crud import KEYSPACE, delete_keys, get_key, list_keys, set_key
+from .kv_crud import KEYSPACE, delete_keys, get_key, list_keys, report_write, set_key
 from .kv_history import erase, history, recover, retain
 
 
@@ -73,9 +72,7 @@ def touch(context: Context, key: str, ttl: int, keyspace: str | None) -> None:
     """
     with context.connect() as node:
         response = node.call("kv.touch", key=fsencode(key), ttl_ms=ttl, keyspace=keyspace)
-    context.output.result(
-        {**as_json("key", fsencode(key)), **response}, f"ok {response['version']}", response["version"]
-    )
+    report_write(context, key, response)
 
 
 for command in (

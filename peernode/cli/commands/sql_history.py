@@ -38,7 +38,7 @@ from ...client import NoDaemon, NotFound, PeernodeError
 from ...text.point_in_time import format_time
 from .. import argument_parsers
 from ..catch_up import awaited_parts, catch_up
-from ..global_options import Context, client_command, keyspace_option, read_time
+from ..global_options import ARRIVED, Context, client_command, keyspace_option, read_time
 from ..output import EXIT_DEGRADED, iso_time
 from .sql_keep import progress_bar
 
@@ -83,11 +83,7 @@ def history(context: Context, file: Path) -> None:
     help="Write the last state that FILE had before this time, such as 10m or 14:05. "
     "Default: the cluster's current version.",
 )
-@click.option(
-    "--arrived",
-    is_flag=True,
-    help="Compare --before with the time at which each state arrived here, and ignore the writer's clock.",
-)
+@ARRIVED
 @click.option(
     "--previous",
     is_flag=True,

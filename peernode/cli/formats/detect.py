@@ -218,9 +218,7 @@ def from_directory(path: Path, exclude: Sequence[bytes]) -> Iterator[ImportRecor
         if file.path == FAILED_EXPORT_FILE.encode():
             yield ImportRecord(file.path, 1, Skipped(file.path, EXPORT_HAS_FAILED, is_failure=True))
         else:
-            yield ImportRecord(
-                file.path, 1, file if isinstance(file, Skipped) else NewItem(file.path, file.content)
-            )
+            yield ImportRecord(file.path, 1, file if isinstance(file, Skipped) else NewItem(*file))
 
 
 def from_items(items: Iterator[NewItem | Skipped]) -> Iterator[ImportRecord]:
