@@ -45,7 +45,7 @@ class ErasedValues(TypedDict):
 
 async def list_keys(api: Api, request: HttpRequest) -> HttpResponse:
     """List one page of keys and values. To get the next page, pass the response's `next` field as `after`."""
-    return HttpResponse(encode_json(await call_for(api, request, "kv.scan", params_of(request, "kv.scan"))))
+    return await read_page(api, request, "kv.scan")
 
 
 async def get(api: Api, request: HttpRequest) -> HttpResponse:
@@ -84,14 +84,17 @@ async def delete_prefix(api: Api, request: HttpRequest) -> Annotated[HttpRespons
 
 async def history(api: Api, request: HttpRequest) -> HttpResponse:
     """List one page of the earlier values of a key or prefix. To get the next page, pass `next` as `after`."""
-    return HttpResponse(
-        encode_json(await call_for(api, request, "kv.history", params_of(request, "kv.history")))
-    )
+    return await read_page(api, request, "kv.history")
 
 
 async def erase(api: Api, request: HttpRequest) -> Annotated[HttpResponse, ErasedValues]:
     """Erase the earlier values of a key or prefix, and return their number."""
     return await run_all_pages(api, request, "kv.erase", "erased")
+
+
+async def read_page(api: Api, request: HttpRequest, method: str) -> HttpResponse:
+    """Call a method that lists items with the parameters of the query, and respond with its page."""
+    return HttpResponse(encode_json(await call_for(api, request, method, params_of(request, method))))
 
 
 async def run_all_pages(api: Api, request: HttpRequest, method: str, count: str) -> HttpResponse:
@@ -111,9 +114,7 @@ async def run_all_pages(api: Api, request: HttpRequest, method: str, count: str)
 
 async def conflicts(api: Api, request: HttpRequest) -> HttpResponse:
     """List one page of the keys that were written concurrently on several nodes, with their versions."""
-    return HttpResponse(
-        encode_json(await call_for(api, request, "kv.conflicts", params_of(request, "kv.conflicts")))
-    )
+    return await read_page(api, request, "kv.conflicts")
 
 
 async def resolve(api: Api, request: HttpRequest) -> HttpResponse:
