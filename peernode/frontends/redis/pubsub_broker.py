@@ -13,7 +13,7 @@ from peernode.protocol.core.effects import MemberChanged, NewEvents
 from peernode.protocol.errors import Outcome, RequestError
 from peernode.protocol.features.conditions.inputs import ConfirmDecisions
 from peernode.protocol.features.events.bus import Publish
-from peernode.protocol.features.events.replay_buffer import BufferedEvent, EventCursor
+from peernode.protocol.features.events.replay_buffer import EventCursor
 from peernode.protocol.inputs import WaitUntilDurable
 from peernode.protocol.limits import EVENT_OVERHEAD_BYTES, KEY_BYTES_MAX
 from peernode.protocol.outcomes import Done
@@ -298,7 +298,7 @@ class PubSubBroker:
             if event.body.topic == SUBSCRIBERS_TOPIC:
                 self.remote.on_announcement(event)
             elif event.body.topic.startswith(tuple(PREFIXES)):
-                self._deliver_event(event, self._reader.index)
+                self.deliver(channel_of(event.body.topic), event.body.data, self._reader.index)
             self._reader.advance()
         if self._context.buffers.unsent_bytes > CLIENTS_BYTES_MAX:
             self._disconnect_slowest()
@@ -318,10 +318,6 @@ class PubSubBroker:
             )
             slowest.close()
             del backlogs[slowest]
-
-    def _deliver_event(self, event: BufferedEvent, position: int) -> None:
-        channel = channel_of(event.body.topic)
-        self.deliver(channel, event.body.data, position)
 
     def deliver(self, channel: ChannelKey, message: bytes, position: int | None = None) -> None:
         """Send a message to this node's subscribers of `channel` and of matching patterns.
