@@ -169,6 +169,16 @@ def describe_connect_error(error: OSError) -> str:
     return str(error) if isinstance(error, FirewallRejected) else os.strerror(error.errno or 0).lower()
 
 
+@contextmanager
+def closed_on_error(sock: trio.socket.SocketType) -> Iterator[None]:
+    """Close `sock` if the block fails or is cancelled. Otherwise it stays open."""
+    try:
+        yield
+    except BaseException:
+        sock.close()
+        raise
+
+
 def close_all(socks: list[trio.socket.SocketType]) -> None:
     for sock in socks:
         sock.close()
@@ -178,15 +188,12 @@ async def _connect_one(
     family: int, target: tuple[object, ...], on_socket: SocketHook, *, delay_if_local: bool
 ) -> trio.socket.SocketType:
     sock = trio.socket.socket(family, socket.SOCK_STREAM)
-    try:
+    with closed_on_error(sock):
         on_socket(sock)
         with detect_firewall_rejection(sock):
             await sock.connect(target)
         if delay_if_local and sock.getsockname()[0] == target[0]:
             await trio.sleep(OWN_MACHINE_S)
-    except BaseException:
-        sock.close()
-        raise
     return sock
 
 

@@ -13,6 +13,7 @@ from contextlib import suppress
 import trio
 
 from ..limits import CLOSE_S, RECEIVE_BYTES_MAX
+from .address import STREAM_ERRORS
 from .tls_stream import TlsStream
 
 
@@ -22,9 +23,7 @@ async def lingering_close(stream: TlsStream, final_bytes: bytes) -> None:
     This is shielded from cancellation, and takes at most `CLOSE_S` even if the peer does not read.
     """
     with trio.move_on_after(CLOSE_S, shield=True):
-        with suppress(
-            OSError, trio.BrokenResourceError, trio.ClosedResourceError
-        ):  # the connection is already closed
+        with suppress(OSError, *STREAM_ERRORS):  # the connection is already closed
             if final_bytes:
                 await stream.send_all(final_bytes)
                 await _shutdown_and_drain(stream.socket)

@@ -94,10 +94,7 @@ class Link:
 
     def remote_host(self) -> str | None:
         """Return the IP address at the other end, or None if the connection has broken."""
-        try:
-            return str(self._stream.socket.getpeername()[0]).removeprefix("::ffff:")
-        except OSError:
-            return None
+        return self._stream.peer_host.removeprefix("::ffff:") or None
 
     def flush(self, *, is_urgent: bool = False) -> None:
         """Write as many queued bytes as the kernel accepts now, and leave the rest to the writer task.

@@ -19,7 +19,7 @@ from peernode.protocol.errors import CloseReason, ProtocolViolation
 
 from ..limits import ACCEPT_RETRY_S, BACKLOG_MAX, HANDSHAKE_S
 from ..log import Log
-from .address import STREAM_ERRORS, join_address
+from .address import STREAM_ERRORS, closed_on_error, join_address
 from .tcp_info import reset_if_unacked
 
 TLS_HANDSHAKE, RELAY_PREFIX = b"\x16", b"R"
@@ -35,15 +35,12 @@ async def open_listener(host: str, port: int) -> trio.socket.SocketType:
     """Bind a TCP socket and listen. `::` also accepts IPv4. Raises `OSError` if the port is in use."""
     family = socket.AF_INET6 if ":" in host else socket.AF_INET
     sock = trio.socket.socket(family, socket.SOCK_STREAM)
-    try:
+    with closed_on_error(sock):
         sock.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
         if host == "::":
             sock.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_V6ONLY, 0)
         await sock.bind((host, port))
         sock.listen(BACKLOG_MAX)
-    except BaseException:
-        sock.close()
-        raise
     return sock
 
 

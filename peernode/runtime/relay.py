@@ -16,7 +16,6 @@ import trio
 from msgspec.structs import replace
 
 from peernode.protocol.errors import CloseReason, ProtocolViolation
-from peernode.protocol.identity.keys import Ed25519Keys
 from peernode.protocol.membership.relays.messages import TOKEN_BYTES, DialRelayEnd, JoinRelay, OpenRelay
 from peernode.protocol.membership.relays.relayed_links import RelayJoinFailed
 from peernode.protocol.queries import NodeQueries
@@ -28,26 +27,21 @@ from ..net.address import connect
 from ..net.handshake import perform_handshake
 from ..net.link import Link
 from ..net.listener import RELAY_PREFIX, ServeConnection
-from ..net.tls import TlsContexts, peer_of
+from ..net.tls import peer_of
 from ..net.tls_stream import TlsStream, limit_send_delay
 from ..system.resource_limits import files_max
-from .bulk import BulkTransport
-from .outbound import DIAL_ERRORS, LinkOwner
+from .bulk import BulkOwner, BulkTransport
+from .outbound import DIAL_ERRORS
 
 
-class RelayOwner(LinkOwner, Protocol):
+class RelayOwner(BulkOwner, Protocol):
     """What both roles in a relayed connection need from `PeerLinks`."""
 
     node: NodeQueries
-    keys: Ed25519Keys
-    contexts: TlsContexts
     log: Log
     by_id: dict[LinkId, Link]
     bulk: BulkTransport
     relay: Relay
-
-    @property
-    def nursery(self) -> trio.Nursery: ...
 
 
 class RelayedStream:
@@ -164,9 +158,8 @@ class Relay:
                 while chunk:
                     chunk = chunk[await target.send(chunk) :]
             target.shutdown(socket.SHUT_WR)
-            scope.deadline = (
-                trio.current_time() + HANDSHAKE_S
-            )  # the other end may still read why the link closes
+            # The other end may still read why the link closes.
+            scope.deadline = trio.current_time() + HANDSHAKE_S
         except OSError:
             scope.cancel()
 

@@ -20,7 +20,7 @@ from peernode.protocol.types import node_text
 from ...api.api import Api, FeatureState
 from ...client.tunnel.client_certificate import Credential
 from ...limits import REMOTE_CLIENT_MEMBERS_MAX
-from ...net.address import STREAM_ERRORS, DialError, connect, expand_address
+from ...net.address import STREAM_ERRORS, DialError, closed_on_error, connect, expand_address
 from ...net.tls import LEAF_ALPN, peer_of
 from ...net.tls_stream import TlsStream
 from .limits import LEAF_HANDSHAKE_S, LEAF_MOVE_S, LEAF_REDIAL_S, LEAF_REFUSED_PAUSE_MAX_S, LEAF_STABLE_S
@@ -104,15 +104,12 @@ class LeafDialer:
     async def _open(self, address: str, attempt: trio.CancelScope) -> LeafLink:
         """Connect to a member, and return the link. If the member has refused it, the link's `end` says why."""
         stream = await self._handshake(address, attempt)
-        try:
+        with closed_on_error(stream.socket):
             member = peer_of(stream, self.credential.cluster, LEAF_ALPN)
             self.credential.revocations.admit(stream, member)
             link = self._board.new_link(stream, member)
             link.cluster = self.credential.cluster
             await link.greet(self._board.hello)
-        except BaseException:
-            stream.socket.close()
-            raise
         return link
 
     async def _handshake(self, address: str, attempt: trio.CancelScope) -> TlsStream:
