@@ -64,11 +64,8 @@ def _limit_files(process: Path) -> Iterator[Path]:
     mounts = re.findall(r"(?m)^\S+ \S+ \S+ (\S+) (\S+) .* - (cgroup2?) ", _read(process / "mountinfo"))
     for root, mount_point, kind in mounts:
         # A container often mounts only its own part of the hierarchy. In a namespace, a path may lead out of it.
-        if (
-            (cgroup := cgroups.get(kind))
-            and cgroup.is_relative_to(_unescape(root))
-            and ".." not in cgroup.parts
-        ):
+        cgroup = cgroups.get(kind)
+        if cgroup and cgroup.is_relative_to(_unescape(root)) and ".." not in cgroup.parts:
             below = cgroup.relative_to(_unescape(root))
             for directory in (below, *below.parents):
                 yield from (Path(_unescape(mount_point), directory, name) for name in LIMIT_FILES[kind])

@@ -8,12 +8,12 @@ from __future__ import annotations
 
 import grp
 import os
-import pwd
 import socket
 import stat
 from contextlib import suppress
 from pathlib import Path
 
+from .accounts import owner_name
 from .daemon_registry import NAME, Registration
 
 DIRECTORY = Path("/run/peernode")
@@ -136,7 +136,4 @@ def user_at_port(port: int) -> str | None:
 
 
 def user_name(user: int) -> str:
-    try:
-        return pwd.getpwuid(user).pw_name
-    except KeyError:
-        return str(user)
+    return owner_name(user, is_user=True)

@@ -9,9 +9,7 @@ from __future__ import annotations
 import ctypes
 import errno
 import fcntl
-import grp
 import os
-import pwd
 import signal
 import stat
 from collections.abc import Callable, Collection, Iterator, Mapping
@@ -21,6 +19,7 @@ from itertools import chain
 from pathlib import Path
 
 from ....limits import BRIDGED_BYTES_MAX, SYNCED_FILE_DEFAULT_BYTES
+from ....system import accounts
 from ....system.descriptors import open_fd, sync_file, sync_if_supported
 from ....text.progress import size_text
 from ..ignore.rules import IGNORE_FILE, TEMP_PREFIX
@@ -359,11 +358,9 @@ class SyncedDirectory:
         if body.kind != FILE or (body.user and body.group) or not (signature := self.signature(path)):
             return body
         mode, _, user_id, group_id, *_ = signature
-        return (
-            body.with_owner_of(PathState(user=str(user_id), group=str(group_id)))
-            if stat.S_ISREG(mode)
-            else body
-        )
+        if not stat.S_ISREG(mode):
+            return body
+        return body.with_owner_of(PathState(user=str(user_id), group=str(group_id)))
 
     def _remove_beside(self, path: bytes, temp_name: bytes) -> None:
         with suppress(OSError), self._open_writable_parent(path) as (parent, _):  # or else a scan removes it
@@ -512,7 +509,8 @@ def set_times(file: int, accessed_ns: int, modified_ns: int) -> None:
 
 def set_owner_and_mode(file: int, body: PathState) -> PathState:
     """Apply the owner and mode in `body` to an open file, where permitted. Return its new summary."""
-    for owner in ((owner_id(body.user, is_user=True), -1), (-1, owner_id(body.group, is_user=False))):
+    user, group = accounts.owner_id(body.user, is_user=True), accounts.owner_id(body.group, is_user=False)
+    for owner in ((user, -1), (-1, group)):
         with suppress(OSError):
             os.fchown(file, *owner)
     with suppress(PermissionError):
@@ -520,26 +518,12 @@ def set_owner_and_mode(file: int, body: PathState) -> PathState:
     return state_from_stat(body.kind, body.content, os.fstat(file)).summary
 
 
+owner_name = lru_cache(256)(accounts.owner_name)
+
+
 def state_from_stat(kind: str, content: bytes, status: os.stat_result) -> PathState:
     user, group = owner_name(status.st_uid, is_user=True), owner_name(status.st_gid, is_user=False)
     return PathState(kind, content, real_mode(status.st_mode) & 0o777, user, group, status.st_mtime_ns)
-
-
-@lru_cache(256)
-def owner_name(numeric_id: int, *, is_user: bool) -> str:
-    """Return the name of a user or group, or its numeric id as text if it has no name."""
-    try:
-        return pwd.getpwuid(numeric_id).pw_name if is_user else grp.getgrgid(numeric_id).gr_name
-    except KeyError:
-        return str(numeric_id)
-
-
-def owner_id(name: str, *, is_user: bool) -> int:
-    """Return the numeric id of a user or group name, or -1 if it is unknown."""
-    try:
-        return pwd.getpwnam(name).pw_uid if is_user else grp.getgrnam(name).gr_gid
-    except (KeyError, ValueError):
-        return int(name) if name.isdecimal() and len(name) < 10 else -1
 
 
 def is_open_for_writing(parent: int, name: bytes) -> bool:

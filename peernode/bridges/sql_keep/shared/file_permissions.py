@@ -2,12 +2,11 @@
 
 from __future__ import annotations
 
-import grp
 import os
-import pwd
-from collections.abc import Callable
 from contextlib import suppress
 from typing import NamedTuple
+
+from ....system.accounts import owner_id, owner_name
 
 PERMISSIONS = 0o666
 RECEIVED_PERMISSIONS = 0o644
@@ -23,11 +22,7 @@ class FileOwner(NamedTuple):
 
 
 def owner_of(status: os.stat_result) -> FileOwner:
-    user, group = str(status.st_uid), str(status.st_gid)
-    with suppress(KeyError):
-        user = pwd.getpwuid(status.st_uid).pw_name
-    with suppress(KeyError):
-        group = grp.getgrgid(status.st_gid).gr_name
+    user, group = owner_name(status.st_uid, is_user=True), owner_name(status.st_gid, is_user=False)
     return FileOwner(user, group, status.st_mode & PERMISSIONS)
 
 
@@ -39,17 +34,18 @@ def assign_owner(file: int, owner: FileOwner) -> list[str]:
     if os.geteuid() != 0:
         return []
     status = os.fstat(file)
-    uid = status.st_uid or owner_id(owner.user, lambda name: pwd.getpwnam(name).pw_uid)
-    gid = status.st_gid or owner_id(owner.group, lambda name: grp.getgrnam(name).gr_gid)
-    if (uid or 0, gid or 0) != (status.st_uid, status.st_gid):
+    uid = status.st_uid or owner_id(owner.user, is_user=True)
+    gid = status.st_gid or owner_id(owner.group, is_user=False)
+    wanted = max(uid, 0), max(gid, 0)  # an unknown user or group stays root
+    if wanted != (status.st_uid, status.st_gid):
         try:
-            os.fchown(file, uid or 0, gid or 0)
+            os.fchown(file, *wanted)
         except OSError:  # a container or a file system without this user
-            uid = gid = None
+            uid = gid = -1
         else:
             os.fchmod(file, owner.mode & PERMISSIONS)
     named = ((uid, f"user {owner.user}"), (gid, f"group {owner.group}"))
-    return [name for number, name in named if number is None]
+    return [name for number, name in named if number == -1]
 
 
 def copy_owner(source: os.stat_result, file: int) -> None:
@@ -61,10 +57,3 @@ def copy_owner(source: os.stat_result, file: int) -> None:
     with suppress(OSError):
         if status.st_mode != source.st_mode:
             os.fchmod(file, source.st_mode & PERMISSIONS)
-
-
-def owner_id(name: str, look_up: Callable[[str], int]) -> int | None:
-    try:
-        return look_up(name)
-    except (KeyError, ValueError):
-        return int(name) if name.isdecimal() and len(name) < 10 else None
