@@ -208,10 +208,8 @@ class Backend(ABC):
             return []
         with self._row_savepoint():
             wheres = [self._where(table, key) for key in keys]
-            columns = ", ".join(self.select_sql(table, column) for column in table.columns)
-            sql = f"SELECT {columns} FROM {table.sql} WHERE {' OR '.join(where for where, _ in wheres)}"
-            rows = self.run(sql, *(part for _, key_parts in wheres for part in key_parts))
-        return [dict(zip(table.columns, row, strict=True)) for row in rows]
+            where = " OR ".join(where for where, _ in wheres)
+            return self._select(table, where, [part for _, key_parts in wheres for part in key_parts])
 
     def write(self, table: SyncedTable, key: Key, row: Row | None, new_key: Key | None = None) -> Row | None:
         """Insert or update a row, or delete it if `row` is None. Return the row as it reads back.
@@ -275,23 +273,22 @@ class Backend(ABC):
         most_common = self.run(
             f"SELECT {self.select_sql(table, column)}, count(*) FROM {table.sql} GROUP BY 1 ORDER BY 2 DESC LIMIT 2"
         )
-        return (
-            [most_common[0][0]]
-            if most_common and most_common[0][1] > max([1, *(count for _, count in most_common[1:])])
-            else []
-        )
+        is_dominant = most_common and most_common[0][1] > max([1, *(count for _, count in most_common[1:])])
+        return [most_common[0][0]] if is_dominant else []
 
     def _exists_for_write(self, table: SyncedTable, key: Key) -> bool:
         return self._read(table, key) is not None
 
     def _read(self, table: SyncedTable, key: Key) -> Row | None:
-        where, key_parts = self._where(table, key)
-        columns = ", ".join(self.select_sql(table, column) for column in table.columns)
-        rows = self.run(f"SELECT {columns} FROM {table.sql} WHERE {where}", *key_parts)
-        row = dict(zip(table.columns, rows[0], strict=True)) if rows else None
+        row = next(iter(self._select(table, *self._where(table, key))), None)
         if row is not None and as_text(local_key := [row[column] for column in table.key]) != as_text(key):
             raise IncompatibleRow(f"this database would convert the row's key to {as_text(local_key)}")
         return row
+
+    def _select(self, table: SyncedTable, where: str, arguments: list[object]) -> list[Row]:
+        columns = ", ".join(self.select_sql(table, column) for column in table.columns)
+        rows = self.run(f"SELECT {columns} FROM {table.sql} WHERE {where}", *arguments)
+        return [dict(zip(table.columns, row, strict=True)) for row in rows]
 
     def _where(self, table: SyncedTable, key: Key) -> tuple[str, list[object]]:
         if len(key) != len(table.key) or (None in key and not self.allows_null_keys):
@@ -342,11 +339,8 @@ class Backend(ABC):
     def logged_ids(self, pending: PendingRow, ids: Collection[bytes]) -> list[bytes]:
         """Return the change ids among `ids` that appear in the change log for this row."""
         sql = f"SELECT id FROM _pn_log WHERE tbl = ? AND key = ? AND id IN ({placeholders(len(ids))})"
-        return (
-            [change_id for (change_id,) in self.run(sql, pending.table, pending.key_text, *ids)]
-            if ids
-            else []
-        )
+        rows = self.run(sql, pending.table, pending.key_text, *ids) if ids else []
+        return [change_id for (change_id,) in rows]
 
     def log_row(self, table: SyncedTable, key: Key, at_ms: int = UNKNOWN_MS) -> None:
         """Add a change-log line for a row, by default without a timestamp, so that the bridge examines it again."""
@@ -448,27 +442,17 @@ class Backend(ABC):
     def record_conflict(
         self, store_key: bytes, lost: ItemVersion, kept: Row | None, *, is_open: bool = False
     ) -> None:
-        self.run(
-            "INSERT INTO _pn_conflicts VALUES (?, ?, ?, ?, ?, ?, ?) ON CONFLICT DO NOTHING",
-            *(
-                store_key,
-                lost.change,
-                lost.node,
-                lost.at_ms,
-                as_text(body_of(lost).row),
-                as_text(kept),
-                int(is_open),
-            ),
-        )
+        sql = "INSERT INTO _pn_conflicts VALUES (?, ?, ?, ?, ?, ?, ?) ON CONFLICT DO NOTHING"
+        lost_text, kept_text = as_text(body_of(lost).row), as_text(kept)
+        self.run(sql, store_key, lost.change, lost.node, lost.at_ms, lost_text, kept_text, int(is_open))
 
     def clear_conflicts(self, store_key: bytes, resolved: Collection[bytes]) -> None:
         """Delete a row's conflict records that are listed in `resolved` or are still open.
 
         Open conflicts can be rebuilt from the sibling versions in the keyspace.
         """
-        if (
-            resolved
-        ):  # the list comes from the keyspace, and may have more ids than a statement has parameters
+        # The list comes from the keyspace, and may have more ids than a statement has parameters.
+        if resolved:
             recorded = self.run("SELECT id FROM _pn_conflicts WHERE key = ?", store_key)
             resolved = {change for (change,) in recorded}.intersection(resolved)
         which = f"is_open = 1 OR id IN ({placeholders(len(resolved))})" if resolved else "is_open = 1"

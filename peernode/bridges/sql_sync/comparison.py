@@ -111,16 +111,12 @@ class TableComparison:
         differing = []
         for store_key, (record, held_reason) in states.items():
             self.present_count += record.row is not None and store_key in rows
-            if store_key in changed:
-                kind: DifferenceKind | None = (
-                    DifferenceKind.ADDED
-                    if record.row is None
-                    else DifferenceKind.CHANGED
-                    if store_key in rows
-                    else DifferenceKind.MISSING
-                )
-            else:
+            if store_key not in changed:
                 kind = difference_from(stored.get(store_key, StoredVersions()), record, table)
+            elif record.row is None:
+                kind = DifferenceKind.ADDED
+            else:
+                kind = DifferenceKind.CHANGED if store_key in rows else DifferenceKind.MISSING
             if kind:
                 differing.append(
                     RowDifference(store_key, keys[store_key], kind, store_key in logged, held_reason)
@@ -180,10 +176,6 @@ def difference_from(stored: StoredVersions, record: RowRecord, table: SyncedTabl
         is_equal = row is record.row
     else:
         is_equal = not differences(row, record.row).keys() & table.columns.keys()
-    return (
-        None
-        if is_equal
-        else DifferenceKind.LOST
-        if stored.has_lost(record.change, record.past)
-        else DifferenceKind.INCOMING
-    )
+    if is_equal:
+        return None
+    return DifferenceKind.LOST if stored.has_lost(record.change, record.past) else DifferenceKind.INCOMING

@@ -9,7 +9,9 @@ from __future__ import annotations
 
 from collections.abc import Callable, Generator, Iterator
 from contextlib import AbstractContextManager
+from functools import partial
 
+from ...client import Client
 from ...limits import BRIDGE_BATCH_KEYS_MAX, UNLOGGED_DELETES_MAX
 from .backend import Backend, SyncedTable
 from .comparison import LOCAL_KINDS, DifferenceKind, RowDifference, TableComparison
@@ -27,32 +29,32 @@ class DriftRepair:
     def __init__(
         self,
         backend: Backend,
+        node: Client,
+        keyspace: str,
         merger: RowMerger,
         transaction: Callable[[bool], AbstractContextManager[None]],
         log: Callable[[str], None],
     ) -> None:
         self._backend = backend
+        self._node = node
+        self._keyspace = keyspace
         self._merger = merger
         self._transaction = transaction
         self._log_message = log
 
-    def steps(
-        self, table: SyncedTable, compare: Callable[[], TableComparison], *, repairs: bool = False
-    ) -> Iterator[None]:
+    def steps(self, table: SyncedTable, *, repairs: bool = False) -> Iterator[None]:
         """Compare a table with the cluster and repair it, yielding after each batch.
 
         Rows that may have been lost or reverted by accident are held back from synchronization. With `repairs`,
         they are restored from the cluster instead.
         """
-        first = {
-            difference.store_key for difference in (yield from self._pass(table, compare(), repairs=repairs))
-        }
+        first = {difference.store_key for difference in (yield from self._pass(table, repairs=repairs))}
         if not first:
             return
         # Compare again: if most rows vanished during the first pass, that pass saw only part of the loss.
         missing = [
             difference
-            for difference in (yield from self._pass(table, compare(), repairs=repairs))
+            for difference in (yield from self._pass(table, repairs=repairs))
             if difference.store_key in first
         ]
         if missing:
@@ -64,23 +66,18 @@ class DriftRepair:
             self._log_rows(table, rows)
             yield
 
-    def _pass(
-        self, table: SyncedTable, comparison: TableComparison, *, repairs: bool
-    ) -> Generator[None, None, list[RowDifference]]:
+    def _pass(self, table: SyncedTable, *, repairs: bool) -> Generator[None, None, list[RowDifference]]:
         """Return the missing rows that look like deletes, after dealing with all other differences."""
+        reading = partial(self._transaction, False)
+        comparison = TableComparison(self._backend, self._node, self._keyspace, table, reading)
         missing: list[RowDifference] = []
         is_suspect, unlogged = False, 0
         for batch in comparison.batches():
+            local = [difference for difference in batch if difference.kind in LOCAL_KINDS]
             new = [
-                difference
-                for difference in batch
-                if difference.kind in LOCAL_KINDS and not difference.is_logged and not difference.held_reason
+                difference for difference in local if not difference.is_logged and not difference.held_reason
             ]
-            suspects = [
-                difference
-                for difference in batch
-                if difference.kind in LOCAL_KINDS and is_repairable(difference.held_reason or "")
-            ]
+            suspects = [difference for difference in local if is_repairable(difference.held_reason or "")]
             changed = [difference for difference in new if difference.kind is not DifferenceKind.MISSING]
             missing += [difference for difference in new if difference.kind is DifferenceKind.MISSING]
             reverted = self._reverted(changed)

@@ -243,16 +243,8 @@ class PostgresCascades(Cascades):
     def __init__(self, backend: Backend, table: int, synced: Collection[int]) -> None:
         """Load the foreign keys between one table and local tables. Tables are given by their oids."""
         incoming, self._outgoing = [], []
-        for (
-            is_incoming,
-            is_readable,
-            child,
-            parent,
-            on_delete,
-            on_update,
-            has_inheritors,
-            *lists,
-        ) in backend.run(POSTGRES_KEYS, table, table, table, list(synced)):
+        for row in backend.run(POSTGRES_KEYS, table, table, table, list(synced)):
+            is_incoming, is_readable, child, parent, on_delete, on_update, has_inheritors, *lists = row
             columns, targets, reset = (tuple(map(quoted, names)) for names in lists)
             actions = ACTIONS.get(on_delete, ""), ACTIONS.get(on_update, "")
             defaults = dict.fromkeys(columns, "DEFAULT")

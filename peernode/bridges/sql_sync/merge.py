@@ -203,12 +203,10 @@ class RowMerger:
     def is_reverted(self, store_key: bytes) -> bool:
         """Return whether a row has reverted to earlier content without a line in the change log."""
         with suppress(IncompatibleRow):
-            if (located := self._locate(store_key)) and (
-                record := self._backend.get_record(store_key)
-            ).earlier_checksums:
-                return record.is_reverted(self._backend.read(*located)) and not self._backend.is_logged(
-                    *located
-                )
+            if located := self._locate(store_key):
+                record = self._backend.get_record(store_key)
+                if record.earlier_checksums and record.is_reverted(self._backend.read(*located)):
+                    return not self._backend.is_logged(*located)
         return False
 
     def _run_batch(
@@ -484,13 +482,8 @@ class RowMerger:
         if values := {name: exact[name] for name in rounded if name not in edited}:
             current = self._write(table, key, values) or current
             local_values = {name: value for name, value in record.local_values.items() if name not in values}
-            backend.set_record(
-                store_key,
-                record._replace(
-                    local_values=local_values
-                    | differences({column: current[column] for column in values}, exact)
-                ),
-            )
+            local_values |= differences(values_of(current, values), exact)
+            backend.set_record(store_key, record._replace(local_values=local_values))
 
     def _locate(self, store_key: bytes) -> tuple[SyncedTable, Key] | None:
         name, key = decode_store_key(store_key) or ("", ())

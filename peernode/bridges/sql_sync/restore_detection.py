@@ -54,7 +54,5 @@ def mark_as_earlier(backend: Backend, table: SyncedTable, sent_ms: int) -> None:
         with suppress(IncompatibleRow):
             if row := backend.read(table, key):
                 row_record = backend.get_record(store_key := encode_store_key(table.name, key))
-                backend.set_record(
-                    store_key,
-                    row_record._replace(earlier_checksums=(checksum(row), *row_record.earlier_checksums)),
-                )
+                earlier = checksum(row), *row_record.earlier_checksums
+                backend.set_record(store_key, row_record._replace(earlier_checksums=earlier))

@@ -124,11 +124,7 @@ class RowRecord(NamedTuple):
         """
         earlier = before.earlier_checksums
         if before.row is not None and before.change != self.change:
-            content = {
-                name: value
-                for name, value in {**before.row, **before.local_values}.items()
-                if name in columns
-            }
+            content = before._local_content(columns)
             earlier = tuple(dict.fromkeys((checksum(content), *earlier)))[:ROW_CONTENTS_KEPT]
         return self._replace(earlier_checksums=earlier)
 
@@ -138,16 +134,14 @@ class RowRecord(NamedTuple):
         They may be stale if the row's latest change touched none of the table's former `columns`. That change was
         then made to a column that this database lacked, possibly a dropped one under its new name.
         """
-        content = {
-            name: value
-            for name, value in {**(self.row or {}), **self.local_values}.items()
-            if name in columns
-        }
-        return (
-            [content[column] for column in dropped if column in content]
-            if self.earlier_checksums[:1] == (checksum(content),)
-            else []
-        )
+        content = self._local_content(columns)
+        is_outdated = self.earlier_checksums[:1] == (checksum(content),)
+        return [content[column] for column in dropped if column in content] if is_outdated else []
+
+    def _local_content(self, columns: Collection[str]) -> Row:
+        """Return the recorded values of `columns`, as this database stores them."""
+        content = {**(self.row or {}), **self.local_values}
+        return {name: value for name, value in content.items() if name in columns}
 
     def row_to_send(self, current: Row | None) -> Row | None:
         """Return the row to publish, given its `current` local content.

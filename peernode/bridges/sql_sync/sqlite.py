@@ -181,14 +181,8 @@ class SqliteBackend(Backend):
         column_rows = self.run(
             "SELECT name, dflt_value, pk FROM pragma_table_xinfo(?) WHERE NOT hidden", name
         )
-        key = self._key_of(
-            name,
-            [
-                column
-                for column, _, position in sorted(column_rows, key=lambda column_row: column_row[2])
-                if position
-            ],
-        )
+        primary = {position: column for column, _, position in column_rows if position}
+        key = self._key_of(name, [primary[position] for position in sorted(primary)])
         columns = {column.lower(): quoted(column) for column, _, _ in column_rows}
         defaults: Row = {}
         for column, default, _ in column_rows:

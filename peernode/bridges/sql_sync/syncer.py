@@ -14,8 +14,7 @@ import time
 from collections import Counter
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, closing, contextmanager, suppress
-from functools import partial
-from itertools import islice
+from itertools import chain, islice
 from pathlib import Path
 from typing import Any
 
@@ -26,7 +25,6 @@ from ..refused_writes import RefusedWrites
 from ..sqlite_sharing import SharingCheck
 from ..version_store import VersionStore
 from .backend import Backend, SyncedTable
-from .comparison import TableComparison
 from .drift_repair import DriftRepair
 from .merge import RowMerger
 from .old_deletes import OldRowDeletes
@@ -176,15 +174,8 @@ class DatabaseSyncer:
                 if f"due/{table.name}" in self._state:
                     self._resync_table(table)
             self._token = self._state["token"]
-            tasks = [
-                ThrottledTask(steps)
-                for steps in (
-                    self._publish_progress(),
-                    self._retry_held(),
-                    self._audit(),
-                    self._forget_old_deletes(),
-                )
-            ]
+            jobs = self._publish_progress(), self._retry_held(), self._audit(), self._forget_old_deletes()
+            tasks = [ThrottledTask(steps) for steps in jobs]
             idle_tasks = [ThrottledTask(self._refresh_token())]
             paused = "".join(f"; paused table {reason}" for reason in self._pause_reasons)
             sent_s, recheck_s = time.monotonic(), time.monotonic() + PAUSED_RECHECK_S
@@ -329,18 +320,12 @@ class DatabaseSyncer:
     def _audit(self) -> Iterator[float]:
         """Continuously compare all tables with the cluster and repair drift. Yields the delay after each step."""
         backend, bridge = self._backend, self._bridge
-        audit = DriftRepair(backend, self._merger, self._transaction, bridge.log)
+        audit = DriftRepair(
+            backend, bridge.node, bridge.keyspace, self._merger, self._transaction, bridge.log
+        )
         while True:
             for table in self._merger.tables.values():
-                compare = partial(
-                    TableComparison,
-                    backend,
-                    bridge.node,
-                    bridge.keyspace,
-                    table,
-                    lambda: self._transaction(False),
-                )
-                yield from (0 for _ in audit.steps(table, compare))
+                yield from (0 for _ in audit.steps(table))
             yield AUDIT_INTERVAL_S
 
     def _forget_old_deletes(self) -> Iterator[float]:
@@ -419,26 +404,20 @@ class DatabaseSyncer:
         earlier content.
         """
         backend, merger = self._backend, self._merger
+
+        def recorded_keys() -> Iterator[bytes]:
+            return chain.from_iterable(backend.recorded_keys(table.name))
+
         with self._transaction(False):
-            count_by_missing = Counter(
-                merger.is_missing(store_key)
-                for batch in backend.recorded_keys(table.name)
-                for store_key in batch
-            )
+            count_by_missing = Counter(map(merger.is_missing, recorded_keys()))
             if not count_by_missing[True] or count_by_missing[True] > count_by_missing[False]:
                 return bool(count_by_missing[True])
             times: dict[bool | None, set[int]] = {True: set(), False: set(), None: set()}
-            for store_key in (
-                store_key for batch in backend.recorded_keys(table.name) for store_key in batch
-            ):
+            for store_key in recorded_keys():
                 times[merger.is_missing(store_key)].add(backend.get_record(store_key).at_ms)
             if count_by_missing[True] > 1 and min(times[True]) > max(times[False], default=0):
                 return True
-            return any(
-                merger.is_reverted(store_key)
-                for batch in backend.recorded_keys(table.name)
-                for store_key in batch
-            )
+            return any(map(merger.is_reverted, recorded_keys()))
 
     @contextmanager
     def _transaction(self, writes: bool) -> Iterator[None]:

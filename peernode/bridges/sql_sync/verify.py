@@ -9,7 +9,6 @@ import json
 import time
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, closing
-from functools import partial
 from typing import Any
 
 from ...client import Client, PeernodeError
@@ -111,8 +110,7 @@ def repair(backend: Backend, node: Client, log: Callable[[str], None]) -> None:
     merger.tables = {table.name: table for table in comparable_tables(backend)[0]}
     merger.sent_ms = int(state["sent_ms"])
     for table in merger.tables.values():
-        compare = partial(TableComparison, backend, node, keyspace, table, backend.transaction)
-        for _ in DriftRepair(backend, merger, transaction, log).steps(table, compare, repairs=True):
+        for _ in DriftRepair(backend, node, keyspace, merger, transaction, log).steps(table, repairs=True):
             pass
     claimed_errors: tuple[type[Exception], ...] = (PeernodeError, *backend.transient_errors)
     with ExitStack() as stack:
@@ -176,9 +174,8 @@ def comparable_tables(backend: Backend) -> tuple[list[SyncedTable], list[str]]:
             except PeernodeError as error:
                 paused.append(error.message)
                 continue
-            if f"due/{name}" in state or json.loads(state.get(f"columns/{name}", "[]")) != list(
-                table.columns
-            ):
+            copied_columns = json.loads(state.get(f"columns/{name}", "[]"))
+            if f"due/{name}" in state or copied_columns != list(table.columns):
                 paused.append(
                     f"{name}: `sql sync` has not finished its first copy of the table, "
                     "or is still handling a schema change"
