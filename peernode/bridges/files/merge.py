@@ -422,17 +422,11 @@ class PathMerger:
         """Plan to send or apply a new modification time of an unchanged file. Return the record to save first."""
         before = self._state_db.get(path)
         body = body_of(winner)
-        if (
-            on_disk.kind != FILE
-            or not body.has_same_content(on_disk)
-            or body.modified_ns == on_disk.modified_ns
-        ):
+        is_same_file = on_disk.kind == FILE and body.has_same_content(on_disk)
+        if not is_same_file or body.modified_ns == on_disk.modified_ns:
             return record
-        if (
-            not self._keeps_local(path)
-            and before.local == record.local
-            and before.is_touched(record.signature or ())
-        ):
+        is_touched = before.local == record.local and before.is_touched(record.signature or ())
+        if is_touched and not self._keeps_local(path):
             touched = winner._replace(body=body._replace(modified_ns=on_disk.modified_ns))
             plan.add_puts(path, [VersionWrite(path, touched, record.context)])
             plan.sent[path] = record
@@ -462,14 +456,10 @@ class PathMerger:
     def _classify(
         self, path: bytes, record: PathRecord, on_disk: PathState, signature: StatSignature
     ) -> PathResolution:
-        if (
-            signature
-            and signature == record.signature
-            and not record.distrust
-            and not on_disk.summary.has_same_content(record.local)
-        ):
-            return PathResolution.BACKDATED_EDIT  # a write through a memory mapping, or a corrupt disk
         if not record.distrust:
+            has_same_stat = signature and signature == record.signature
+            if has_same_stat and not on_disk.summary.has_same_content(record.local):
+                return PathResolution.BACKDATED_EDIT  # a write through a memory mapping, or a corrupt disk
             return PathResolution.EDIT
         summary = on_disk.summary
         if summary == record.local:
@@ -550,7 +540,7 @@ class PathMerger:
 
         def is_local(path: bytes, is_directory: bool) -> bool:
             record = done.get(path, self._state_db.get(path))
-            is_unsent = self._is_receive_only and not (record.version and body_of(record.version).kind)
+            is_unsent = self._is_receive_only and not record.expected.kind
             return rules.is_ignored(path, is_directory) or record.is_leftover or is_unsent
 
         bodies = {path: body_of(version) for path, (version, _) in plan.writes.items()}

@@ -161,11 +161,14 @@ class PathRecord(NamedTuple):
         return (self.version.change, *self.version.past) if self.version else ()
 
     @property
+    def expected(self) -> PathState:
+        """The state that the recorded version describes, or an absent path if there is no version."""
+        return body_of(self.version) if self.version else PathState()
+
+    @property
     def is_leftover(self) -> bool:
         """Whether this is a directory that the cluster deleted, kept locally because it has ignored files."""
-        return (
-            self.local.kind == DIRECTORY and self.version is not None and body_of(self.version).kind == ABSENT
-        )
+        return self.local.kind == DIRECTORY and self.version is not None and self.expected.kind == ABSENT
 
     @property
     def present_change(self) -> bytes:
@@ -175,19 +178,15 @@ class PathRecord(NamedTuple):
     @property
     def has_local_change(self) -> bool:
         """Whether the path differs from its version, as it may in a receive-only directory."""
-        expected = body_of(self.version) if self.version else PathState()
-        return not self.local.is_like(expected) and not self.is_leftover
+        return not self.local.is_like(self.expected) and not self.is_leftover
 
     def is_touched(self, signature: StatSignature) -> bool:
         """Return whether a user has set a new modification time on the unchanged file that now has `signature`.
 
         A copy with an earlier time is not counted, because it comes from a backup.
         """
-        if (
-            not self.signature
-            or self.distrust not in (Distrust.NONE, Distrust.ROLLBACK)
-            or self.local.kind != FILE
-        ):
+        is_trusted = self.distrust in (Distrust.NONE, Distrust.ROLLBACK)
+        if not (self.signature and is_trusted and self.local.kind == FILE):
             return False
         before_ns, after_ns = times_of(self.signature)[0], times_of(signature)[0]
         return after_ns > before_ns or (after_ns < before_ns and signature[1] == self.signature[1])
@@ -237,11 +236,9 @@ class PathRecord(NamedTuple):
             is_old = self.is_newer_than(modified_ns, had_content=False)
         if self.distrust is Distrust.FOREIGN or summary.kind == ABSENT or had_content or is_old:
             return PathResolution.OBSOLETE
-        return (
-            PathResolution.OVERRIDE
-            if self.distrust is Distrust.RESTORED and not is_same
-            else PathResolution.EDIT
-        )
+        if self.distrust is Distrust.RESTORED and not is_same:
+            return PathResolution.OVERRIDE
+        return PathResolution.EDIT
 
     def may_be_old_copy(
         self, signature: StatSignature, horizon_ms: int, to_cluster_ms: Callable[[int], int]

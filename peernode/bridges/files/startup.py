@@ -16,8 +16,6 @@ from .mirror import DirectoryMirror
 from .path_versions import (
     Distrust,
     PathRecord,
-    PathState,
-    body_of,
 )
 from .reload.command import Reloader
 from .safeguards.mount_monitor import VolumeMonitor
@@ -101,15 +99,6 @@ def distrust_local_changes(state_db: StateDb) -> None:
     """Treat the changes that were made while the directory was receive-only like the files of a new machine."""
     records = ((path, state_db.get(path)) for path in list(state_db.local_changes))
     state_db.update(
-        (
-            path,
-            PathRecord(
-                record.version,
-                record.context,
-                body_of(record.version) if record.version else PathState(),
-                None,
-                distrust=Distrust.FOREIGN,
-            ),
-        )
+        (path, PathRecord(record.version, record.context, record.expected, None, distrust=Distrust.FOREIGN))
         for path, record in records
     )

@@ -156,22 +156,7 @@ class StateDb:
         self.meta: dict[str, int] = dict(self._connection.execute("SELECT name, value FROM facts"))
         self.volumes = dict(self._connection.execute("SELECT path, identity FROM volumes"))
         for name, packed in self._connection.execute("SELECT path, known FROM paths"):
-            version, context, local, signature, outgoing, incoming, distrust, *rest = msgpack.unpackb(
-                packed, use_list=False
-            )
-            self._cache_record(
-                name,
-                PathRecord(
-                    as_version(version),
-                    context,
-                    PathState(*local),
-                    signature,
-                    as_version(outgoing),
-                    as_version(incoming),
-                    Distrust(distrust),
-                    *rest,
-                ),
-            )
+            self._cache_record(name, unpack_record(packed))
 
     def _cache_record(self, path: bytes, record: PathRecord) -> None:
         for counted, sign in ((self.get(path), -1), (record, 1)):
@@ -195,6 +180,16 @@ def path_checksum(path: bytes, change: bytes) -> int:
 
 def digest_of(summary: PathState) -> bytes:
     return blake2b(summary.kind.encode() + summary.content, digest_size=DIGEST_BYTES).digest()
+
+
+def unpack_record(packed: bytes) -> PathRecord:
+    """Decode a row of the table `paths`. Raises `ValueError` or `TypeError` if it is damaged."""
+    fields = msgpack.unpackb(packed, use_list=False)
+    version, context, local, signature, outgoing, incoming, distrust, *rest = fields
+    version, outgoing, incoming = map(as_version, (version, outgoing, incoming))
+    return PathRecord(
+        version, context, PathState(*local), signature, outgoing, incoming, Distrust(distrust), *rest
+    )
 
 
 def as_version(fields: Any) -> ItemVersion | None:

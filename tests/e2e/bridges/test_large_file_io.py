@@ -48,7 +48,7 @@ def test_write_after_a_read_changes_even_a_coarse_signature(tmp_path, monkeypatc
     monkeypatch.setattr(transfers, "signature_of", coarse)
     (path := tmp_path / "a").write_bytes(b"1")
     signature = coarse(path.stat())
-    chunks = transfers.Transfer(b"a", 1)._read_unchanged(SyncedDirectory(tmp_path, "n1"), signature)
+    chunks = transfers.FileTransfer(b"a", SyncedDirectory(tmp_path, "n1"), signature)._read_unchanged()
     assert list(chunks) == [b"1"]
     path.write_bytes(b"2")
     assert coarse(path.stat()) != signature

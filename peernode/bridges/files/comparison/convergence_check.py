@@ -29,6 +29,8 @@ from ..ignore.rules import IGNORE_FILE
 from ..path_versions import display_path
 
 PROGRESS_FIELDS = ("bytes_done", "bytes_remaining")
+REPLY_FIELDS = ("files", "total", "changed_ms", "is_emptied", *OUT_OF_SYNC_FIELDS, *PROGRESS_FIELDS)
+"""The fields of its report with which a bridge replies to a status request."""
 INTERNAL_FIELDS = (
     "place",
     "total",
@@ -133,12 +135,7 @@ class FilesStatusResponder:
         requests = self._requests.take()
         yield bool(requests)
         if requests:
-            fields = {
-                name: value
-                for name, value in report().items()
-                if name
-                in ("files", "total", "changed_ms", "is_emptied", *OUT_OF_SYNC_FIELDS, *PROGRESS_FIELDS)
-            }
+            fields = {name: value for name, value in report().items() if name in REPLY_FIELDS}
             fields |= {"node": self._bridge.name, "place": self._bridge.location}
             asked = [
                 set(event.data.split(b"\0", SUBTOTALS_MAX)) if event.data else set() for event in requests

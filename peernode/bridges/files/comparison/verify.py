@@ -83,21 +83,16 @@ def compare(
             try:
                 on_disk = read_fully(directory, path, bar)
                 reason = difference(on_disk, expected)
-                if (
-                    reason
-                    and on_disk.large_content
-                    and not prefix
-                    and (unsupported := unsupported_reason(blobs))
-                ):
+                needs_blobs = reason and on_disk.large_content and not prefix
+                if needs_blobs and (unsupported := unsupported_reason(blobs)):
                     reason = f"cannot be synchronized: {unsupported}"
                 if stored.versions and expected.kind == ABSENT and is_local(path, on_disk.kind == DIRECTORY):
                     continue
             except OSError as error:
                 reason = f"cannot be synchronized: {error.strerror or error}"
             if not reason and (content := expected.large_content):
-                reason = "is not completely stored by this node" * (
-                    not blobs.state(content.reference).is_complete
-                )
+                is_complete = blobs.state(content.reference).is_complete
+                reason = "" if is_complete else "is not completely stored by this node"
             if reason or (reason := "has concurrent versions in the cluster" * has_losers(stored)):
                 differences[path] = reason
     return compared, differences

@@ -41,9 +41,8 @@ def read_chunks(file: int, offset: int = 0) -> Iterator[bytes]:
             rest := os.pread(file, LARGEST_CHUNK_BYTES - size, offset + size)
         ):
             window += rest
-        window = window[
-            : chunk_end(window)
-        ]  # reading the remainder again costs less than joining it to the next read
+        # Reading the remainder again costs less than joining it to the next read.
+        window = window[: chunk_end(window)]
         offset += len(window)
         yield window
 
@@ -52,9 +51,8 @@ def chunk_end(window: bytes) -> int:
     """Return the length of the first chunk, given the next `LARGEST_CHUNK_BYTES` of a file, or all that remain."""
     if len(window) < LARGEST_CHUNK_BYTES:
         return len(window)
-    if (
-        at := window.rfind(ANCHOR, SMALLEST_CHUNK_BYTES)
-    ) >= 0:  # the last one, since each chunk has a fixed cost
+    # The last one, since each chunk has a fixed cost.
+    if (at := window.rfind(ANCHOR, SMALLEST_CHUNK_BYTES)) >= 0:
         return at
     for separator in SEPARATORS:
         at = SMALLEST_CHUNK_BYTES

@@ -63,22 +63,31 @@ class Transfer:
             yield chunk
             self.bytes_done += len(chunk)
 
-    def _read_unchanged(self, directory: SyncedDirectory, signature: StatSignature) -> Iterator[bytes]:
+
+class FileTransfer(Transfer):
+    """A transfer that reads a local file, which must keep its `signature` meanwhile."""
+
+    def __init__(self, path: bytes, directory: SyncedDirectory, signature: StatSignature) -> None:
+        super().__init__(path, size_of(signature), signature)
+        self._directory = directory
+        self._signature = signature
+
+    def _read_unchanged(self) -> Iterator[bytes]:
         """Yield the chunks of the local file. Raises Superseded if it does not have `signature` throughout."""
-        changed_s, fraction_ns = divmod(times_of(signature)[1], 10**9)
+        changed_s, fraction_ns = divmod(times_of(self._signature)[1], 10**9)
         if not fraction_ns:  # another write within the same tick would leave the signature unchanged
             self.released.wait(min(COARSE_TICK_S, changed_s + COARSE_TICK_S - time.time()))
-        with directory.open_file(self.path) as file:
+        with self._directory.open_file(self.path) as file:
             sync_if_supported(file)  # the merge must sync it, and would wait too long
             for chunk in self._counted(read_chunks(file)):
-                if signature_of(os.fstat(file)) != signature:
+                if signature_of(os.fstat(file)) != self._signature:
                     break
                 yield chunk
-            if signature_of(os.fstat(file)) != signature:
+            if signature_of(os.fstat(file)) != self._signature:
                 raise Superseded
 
 
-class Upload(Transfer):
+class Upload(FileTransfer):
     """Reads a local file, gives the daemon the chunks that it lacks, and so determines the file's `content`.
 
     It fails at once if the daemon has no space for `growth_bytes`, the amount by which the file has grown.
@@ -89,30 +98,24 @@ class Upload(Transfer):
     def __init__(
         self, path: bytes, directory: SyncedDirectory, signature: StatSignature, growth_bytes: int
     ) -> None:
-        super().__init__(path, size_of(signature), signature)
-        self._directory = directory
-        self._signature = signature
+        super().__init__(path, directory, signature)
         self._growth_bytes = growth_bytes
 
     def run(self, blobs: Blobs, held: ExitStack, wait_s: float) -> bool:
         upload = held.enter_context(blobs.upload(self._growth_bytes))
-        for chunk in self._read_unchanged(self._directory, self._signature):
+        for chunk in self._read_unchanged():
             upload.add(chunk)
         self.content = LargeContent(upload.finish().packed)
         return True
 
 
-class Hashing(Transfer):
+class Hashing(FileTransfer):
     """Determines the `content` of a local file without giving it to the daemon."""
 
     content: LargeContent
 
-    def __init__(self, path: bytes, directory: SyncedDirectory, signature: StatSignature) -> None:
-        super().__init__(path, size_of(signature), signature)
-        self._directory, self._signature = directory, signature
-
     def run(self, blobs: Blobs, held: ExitStack, wait_s: float) -> bool:
-        chunks = list(map(chunk_of, self._read_unchanged(self._directory, self._signature)))
+        chunks = list(map(chunk_of, self._read_unchanged()))
         self.content = LargeContent(reference_of(chunks).packed)
         return True
 
@@ -158,7 +161,7 @@ class Download(Transfer):
         return True
 
 
-class LocalCopy(Transfer):
+class LocalCopy(FileTransfer):
     """Copies a local file to the file `staged`, which may be on another file system."""
 
     staged: StagedFile
@@ -170,14 +173,12 @@ class LocalCopy(Transfer):
         signature: StatSignature,
         open_directory: DirectoryOpener,
     ) -> None:
-        super().__init__(path, size_of(signature), signature)
-        self._directory = directory
-        self._signature = signature
+        super().__init__(path, directory, signature)
         self._open_directory = open_directory
 
     def run(self, blobs: Blobs, held: ExitStack, wait_s: float) -> bool:
         self.staged = stage(held, self._open_directory)
-        self.staged.fill(self.size, self._read_unchanged(self._directory, self._signature))
+        self.staged.fill(self.size, self._read_unchanged())
         return True
 
 

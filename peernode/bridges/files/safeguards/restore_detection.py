@@ -147,10 +147,8 @@ class RestoreDetector:
         try:
             change = self._classify(path, signature, record)
         except UnreadContent:
-            change, is_guess = (
-                None if record.incoming else self._classify_unread(path, signature, record),
-                True,
-            )
+            change = None if record.incoming else self._classify_unread(path, signature, record)
+            is_guess = True
         except OSError:
             pass  # the merge reports the error
         if change is None:
@@ -272,11 +270,8 @@ class RestoreDetector:
             return None if summary == record.local else PathChange.METADATA
         modified_ns = times_of(signature)[0]
         if summary == record.local:
-            return (
-                PathChange.COPIED
-                if record.signature and modified_ns <= times_of(record.signature)[0]
-                else None
-            )
+            is_copy = record.signature and modified_ns <= times_of(record.signature)[0]
+            return PathChange.COPIED if is_copy else None
         if summary.has_same_content(record.local):
             return PathChange.METADATA
         had_content = self._state_db.had_content(path, summary)

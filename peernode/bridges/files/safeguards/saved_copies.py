@@ -26,9 +26,8 @@ class SavedFiles:
         self.path, self._log = path, log
         self._replaced: dict[bytes, tuple[bytes, Path]] = {}
         """For each large file, the last replaced content that was saved, and where it is."""
-        for leftover in path.glob(
-            f"{TEMP_PREFIX.decode()}*"
-        ):  # a bridge was killed while it saved a large file
+        # A bridge may have been killed while it saved a large file.
+        for leftover in path.glob(f"{TEMP_PREFIX.decode()}*"):
             leftover.unlink()
 
     def open_directory(self) -> AbstractContextManager[int]:
