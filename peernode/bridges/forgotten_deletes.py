@@ -148,10 +148,7 @@ class ForgottenDeletes:
         if len(current := stored.current) < 2:
             return set()
         times_ms = [
-            (
-                KnownVersion(version, stored.sibling_contexts[version.change], is_delete=False).stored_ms,
-                version.history.root,
-            )
+            (stored_ms_of(stored.sibling_contexts[version.change], version.at_ms), version.history.root)
             for version in current
         ]
         first_ms, first_root = min(times_ms)

@@ -39,6 +39,7 @@ from ..text.grants import grant_warning
 from ..text.terminal import elide
 from ..text.url_passwords import without_passwords
 from .cluster_clock import ClusterClock
+from .replica_freshness import using_timeout
 from .report_pacing import ReportPacer
 from .stalls import StallMonitor
 from .state_reporter import StateReporter
@@ -272,13 +273,11 @@ class Bridge:
         time.sleep(RETRY_DELAY_S)
 
     def _retry_problem(self) -> list[str]:
-        if (
-            self._error_streak is None
-            or self._error_streak.last_s - self._error_streak.first_s < BRIDGE_RETRY_S
-        ):
+        streak = self._error_streak
+        if streak is None or streak.last_s - streak.first_s < BRIDGE_RETRY_S:
             return []
         return [
-            f"replication has been retrying for more than {BRIDGE_RETRY_S:g} s: {self._error_streak.text}; "
+            f"replication has been retrying for more than {BRIDGE_RETRY_S:g} s: {streak.text}; "
             "it continues when you have removed the cause"
         ]
 
@@ -456,15 +455,13 @@ def request_reports(node: Client, kind: str, topic: str, data: bytes = b"") -> l
 
     All replies are awaited, and not a number of them, because other programs may reply too.
     """
-    timeout_s, node.timeout_s = node.timeout_s, min(node.timeout_s, RESPONSE_TIMEOUT_S)
     try:
-        return decode_replies(kind, ((reply.origin, reply.data) for reply in node.request(topic, data)))
+        with using_timeout(node, min(node.timeout_s, RESPONSE_TIMEOUT_S)):
+            return decode_replies(kind, ((reply.origin, reply.data) for reply in node.request(topic, data)))
     except PeernodeError as error:
         if error.code not in ("timeout", "not_found"):
             raise
         return []
-    finally:
-        node.timeout_s = timeout_s
 
 
 @contextmanager

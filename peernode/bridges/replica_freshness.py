@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import time
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import AbstractContextManager, contextmanager
 from typing import Any, TypeVar
 
 from ..client import Client, NotAllowed, PeernodeError
@@ -39,14 +39,19 @@ def sync_status_of(node: Client) -> SyncStatus:
         return node.sync_status()
 
 
-@contextmanager
-def awaiting_member(node: Client) -> Iterator[None]:
+def awaiting_member(node: Client) -> AbstractContextManager[None]:
     """Lengthen the timeout in the block, because a leaf responds late if its member does not answer."""
-    timeout_s, node.timeout_s = node.timeout_s, node.timeout_s + SILENT_MEMBER_S
+    return using_timeout(node, node.timeout_s + SILENT_MEMBER_S)
+
+
+@contextmanager
+def using_timeout(node: Client, timeout_s: float) -> Iterator[None]:
+    """Give the requests of `node` another timeout within the block."""
+    usual_s, node.timeout_s = node.timeout_s, timeout_s
     try:
         yield
     finally:
-        node.timeout_s = timeout_s
+        node.timeout_s = usual_s
 
 
 def _await_none(find_obstacles: Callable[[], T]) -> T:

@@ -31,12 +31,7 @@ def running_sender(node: Client, path: Path) -> Report | None:
     """
     with suppress(NotAllowed):
         wanted = own_name(node), str(path), SENDS
-        return next(
-            (
-                report
-                for report in read_reports(node, "keep")
-                if (report["node"], report["place"], report["role"]) == wanted
-            ),
-            None,
-        )
+        for report in read_reports(node, "keep"):
+            if (report["node"], report["place"], report["role"]) == wanted:
+                return report
     return None

@@ -83,7 +83,7 @@ class LocalCopy:
     ) -> None:
         self._bridge = bridge
         self.file = file
-        self._page_store = page_store
+        self.page_store = page_store
         self._reports = reports
         self.history = HistoryRecorder(file, history_s, bridge.log, bridge.clock)
         self._writer_name = None if is_receive_only else bridge.name
@@ -174,7 +174,7 @@ class LocalCopy:
             self._bridge.log(self.problems["owner"])
 
     def _writer_owner(self, *, quorum: bool = False) -> FileOwner | None:
-        return self._page_store.owner(quorum=quorum) if self._writer_name else None
+        return self.page_store.owner(quorum=quorum) if self._writer_name else None
 
     def _reject(self, tampered: FileTampered) -> None:
         """Move aside a file that was changed without SQLite, so that the cluster's version takes its place.
@@ -212,7 +212,7 @@ class LocalCopy:
         """Save the cluster's version `head` next to the file, and return its path. Raises DatabaseBusy."""
         with (
             PagePatch(PageChecksums(), self.file.path) as patch,
-            PageFetcher(self._page_store, patch, self.file.on_progress) as fetcher,
+            PageFetcher(self.page_store, patch, self.file.on_progress) as fetcher,
         ):
             if not fetcher.fetch(head):
                 raise DatabaseBusy(f"the cluster's version of {self.file.path.name} is not on this node yet")
@@ -239,9 +239,8 @@ class LocalCopy:
         record |= {"own": True} if self._has_own_snapshots else {}
         record |= {"saved": self._saved_names} if self._saved_names else {}
         content, temporary = json.dumps(record).encode().ljust(SECTOR_BYTES), Path(f"{self._sidecar}.new")
-        if self._writer_name or not overwrite_sector(
-            self._sidecar, content
-        ):  # a writer must not wait for a sync
+        # A writer must not wait for a sync.
+        if self._writer_name or not overwrite_sector(self._sidecar, content):
             with replace_file(self._sidecar, temporary, mode=0o666, is_synced=False) as file:
                 file.write(content)
         self._snapshots = snapshots
@@ -272,7 +271,7 @@ class LocalCopy:
         ancestor = self._find_ancestor(head)
         if ancestor is None and file.has_data:
             if not quorum:
-                newest = self._page_store.head(quorum=True)
+                newest = self.page_store.head(quorum=True)
                 return newest is not None and self.follow(newest, quorum=True)
             if not self._may_replace:
                 text = f"{file.path} is not empty and differs from {head.writer}'s version"
@@ -293,7 +292,7 @@ class LocalCopy:
         After a restore of the cluster, a new sender can also use lower fencing tokens than the lost one. Its report
         then shows that no later version will arrive, so the file is saved and may be replaced.
         """
-        received = self._find_ancestor(head) if self._page_store.has_sender else None
+        received = self._find_ancestor(head) if self.page_store.has_sender else None
         if (
             received is None
             or received[:2] <= head.snapshot[:2]
@@ -317,8 +316,7 @@ class LocalCopy:
     def _save_received_state(self, head: FileHead) -> None:
         """Save a backup of the local file, and record it as older than any version, so that `head` may replace it."""
         file = self.file
-        with file.snapshot() as read:
-            saved = file.save_copy(read, len(file.checksums))
+        saved = file.save_snapshot()
         self._saved_names.append(saved.name)
         self.record_snapshots(FileSnapshot(0, 0, file.checksums.total))
         self._bridge.log(
@@ -342,7 +340,7 @@ class LocalCopy:
         counts.
         """
         total = self.file.checksums.total
-        if self._page_store.has_sender:
+        if self.page_store.has_sender:
             return max((snapshot for snapshot in self._snapshots if snapshot.total == total), default=None)
         return head.find_ancestor(total, self._snapshots)
 
@@ -395,8 +393,7 @@ class LocalCopy:
     def _save_diverged(self, patch: PagePatch, head: FileHead, matched: FileHead) -> Path:
         """Save a copy of a file that equals no published version, before `patch` replaces it. Return its path."""
         file = self.file
-        with file.snapshot() as read:
-            saved = file.save_copy(read, len(file.checksums))
+        saved = file.save_snapshot()
         differing = len(patch.checksums) + max(0, len(file.checksums) - matched.pages)
         self._bridge.log(
             f"saved the local database file, with its unreplicated changes, as {saved}: "
@@ -417,7 +414,7 @@ class LocalCopy:
             self.file.create(patch, matched.pages, mode, self._writer_owner())
             return
         if ancestor is not None:
-            self.history.rule_out_gap(matched, self._page_store)
+            self.history.rule_out_gap(matched, self.page_store)
         self.history.save_replaced(patch.checksums, patch.read, matched.pages)
         is_new_schema = self._schema != (matched.fence, matched.schema)
         self.file.apply_pages(patch.checksums, patch.read, matched.pages, is_new_schema)
@@ -432,7 +429,7 @@ class LocalCopy:
         return self._has_own_snapshots and self.file.checksums.total not in unlisted
 
     def _replay(self, patch: PagePatch, ancestor: FileSnapshot, head: FileHead) -> bool:
-        if self._page_store.has_sender and ancestor.fence != head.fence:
+        if self.page_store.has_sender and ancestor.fence != head.fence:
             return False
 
         def report(done: int) -> None:
@@ -445,8 +442,8 @@ class LocalCopy:
             if self._sent_store.confirms(patch, head):
                 return True
         for quorum in (False,) if self._sent_store else (False, True):
-            patch.load_log(self._page_store.read_log(ancestor.end, head.end, quorum=quorum, on_chunk=report))
-            if self._page_store.confirms(patch, head):
+            patch.load_log(self.page_store.read_log(ancestor.end, head.end, quorum=quorum, on_chunk=report))
+            if self.page_store.confirms(patch, head):
                 return True
         return False
 
@@ -468,11 +465,8 @@ class LocalCopy:
             remaining = transfer.bytes_remaining
             self.file.on_progress(transfer)
 
-        with suppress(TransferCancelled), PageFetcher(self._page_store, patch, report) as fetcher:
-            while (head := fetcher.fetch()) is None or (head.fence, head.end) < (
-                min_head.fence,
-                min_head.end,
-            ):
+        with suppress(TransferCancelled), PageFetcher(self.page_store, patch, report) as fetcher:
+            while (head := fetcher.fetch()) is None or head.snapshot[:2] < min_head.snapshot[:2]:
                 warn_at_s = warn_at_s or time.monotonic() + MISMATCH_WARNING_S
                 if time.monotonic() > warn_at_s:
                     self._warn_of_missing_pages(fetcher.base_error)

@@ -41,6 +41,7 @@ from ....limits import (
 from ....system.boot_clock import boot_time_s
 from ....text.progress import ProgressBar
 from ...main_loop import Bridge, invalid_error, read_reports, shortened
+from ...replica_freshness import using_timeout
 from ...sqlite_sharing import SharingCheck
 from ..copies.standby import LocalCopy
 from ..shared.checksum_query import ready_applications, refresh_reports
@@ -270,11 +271,8 @@ class SqliteFailover:
                 is_due = may_write and boot_time_s() > max(
                     self._lock_attempt_s + LOCK_RETRY_S, self._yields_until_s
                 )
-                if (
-                    is_due
-                    and not self._bridge.state.is_daemon_stopping
-                    and (lease := self._acquire()) is not None
-                ):
+                may_acquire = is_due and not self._bridge.state.is_daemon_stopping
+                if may_acquire and (lease := self._acquire()) is not None:
                     return lease
                 if head is not None:
                     self._bridge.log_state(self._standby_message(head))
@@ -455,7 +453,7 @@ class SqliteFailover:
 
     def _start_shipping(self, file: WriterFile, head: FileHead | None, lease: Lease) -> None:
         check_page_format(self._file.path, file.reader.first_page)
-        self._shipper = PageShipper(self._bridge, self._local, file, self._page_store, head, lease.fence)
+        self._shipper = PageShipper(self._bridge, self._local, file, head, lease.fence)
 
     def _step(self, lease: Lease, *, is_last: bool = False) -> bool:
         """As the writer, replicate the file's new commits. Return whether there was something to do.
@@ -605,10 +603,8 @@ class SqliteFailover:
 
         With `may_maintain`, also maintain the base image (a full copy), for as long as that function returns True.
         """
-        timeout_s = self._node.timeout_s
-        self._node.timeout_s = max(POLL_S, self._ttl_s)
-        is_done = False
-        try:
+        with using_timeout(self._node, max(POLL_S, self._ttl_s)):
+            is_done = False
             with self._bridge.tolerating(*TRANSIENT_ERRORS):
                 self._bridge.state.send()  # a writer that cannot publish must also learn of the daemon's stop
                 is_busy = self._step(lease)
@@ -620,8 +616,6 @@ class SqliteFailover:
                 if not is_busy:
                     self._bridge.wait(POLL_S)
                 is_done = True
-        finally:
-            self._node.timeout_s = timeout_s
         return is_done
 
     def _stop_command(

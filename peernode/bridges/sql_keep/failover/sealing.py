@@ -101,8 +101,7 @@ def unseal(file: SqliteFile, *, keeps_wal: bool, may_replace: bool) -> None:
 
 def _replace_by_copy(file: SqliteFile) -> None:
     """Put a copy with a rollback journal in the file's place. The connections to the old file fail from now on."""
-    with file.snapshot() as read:
-        copy = file.save_copy(read, len(file.checksums))
+    copy = file.save_snapshot()
     file.delete()
     copy.rename(file.path)
     sync_directory(file.path.parent)

@@ -35,7 +35,6 @@ from ..shared.page_store import (
     BASE_KEY,
     JOURNAL_KEY,
     RESERVED_KEY,
-    PageStore,
     as_log,
     as_pages,
     chunks_of,
@@ -64,18 +63,12 @@ class PageShipper:
     """
 
     def __init__(
-        self,
-        bridge: Bridge,
-        local: LocalCopy,
-        file: WriterFile,
-        page_store: PageStore,
-        head: FileHead | None,
-        fence: int,
+        self, bridge: Bridge, local: LocalCopy, file: WriterFile, head: FileHead | None, fence: int
     ) -> None:
         self._bridge = bridge
         self._local = local
         self._file, self._reader = file, file.reader
-        self._page_store = page_store
+        self._page_store = local.page_store
         total, mode = self._reader.checksums.total, self._reader.path.stat().st_mode & PERMISSIONS
         initial_head = FileHead(
             fence, bridge.name, self._reader.page_bytes, mode, total=total, first_total=total
@@ -86,7 +79,7 @@ class PageShipper:
         self._is_in_doubt = False
         self._attempted_head = self.head
         self._owner: tuple[int, int, int] | None = None
-        self._policy = BasePolicy(bridge, self._reader, page_store)
+        self._policy = BasePolicy(bridge, self._reader, self._page_store)
         self._swept_claims = 0
         """The value of `head.claims` when the last search for obsolete keys began, or 0 if another is needed."""
         self._obsolete: Iterator[bytes] = iter(())
@@ -204,10 +197,8 @@ class PageShipper:
         for chunk, is_last in chunks_of(numbers, read):
             writes: dict[bytes, bytes | None] = {}
             if not after.is_whole:
-                writes, after = (
-                    as_pages(chunk),
-                    after._replace(stored_pages=max([after.stored_pages, *chunk])),
-                )
+                writes = as_pages(chunk)
+                after = after._replace(stored_pages=max([after.stored_pages, *chunk]))
             elif chunk or not last_writes:
                 writes = as_log(after.end, chunk)
                 after = after._replace(end=after.end + 1, log_bytes=after.log_bytes + size_of(chunk))

@@ -131,9 +131,8 @@ class FormerFiles:
     def _save(self) -> None:
         """Save the list of replaced database files. It is not synced, because no lock outlasts a power cut."""
         files = {*self._descriptors, *self._inherited, *filter(None, [self._current])}
-        content = json.dumps(
-            [self._boot_id, sorted(files), []]
-        )  # the format has a second list, which is unused
+        # The format has a second list, which is unused.
+        content = json.dumps([self._boot_id, sorted(files), []])
         if self._record is not None and content != self._saved:
             with suppress(OSError):  # a full disk must not stop the sender, and the next call tries again
                 with replace_file(self._record, self._record.with_suffix(".new"), is_synced=False) as record:

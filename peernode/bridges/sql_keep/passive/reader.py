@@ -274,10 +274,8 @@ class PassiveFile:
         if database is not None and not self._is_replaced:
             stamp, mark = Stamp.of(database.descriptor), self.mark
             was_renamed = stamp.ctime_ns != stamp.mtime_ns
-            is_marked = mark is not None and (mark.inode, mark.generation) == (
-                stamp.inode,
-                database.generation,
-            )
+            identity = stamp.inode, database.generation
+            is_marked = mark is not None and (mark.inode, mark.generation) == identity
             database.wal_ends.owns_index = is_marked or (mark is None and not was_renamed)
         return database
 

@@ -50,7 +50,6 @@ from ..shared.sent_format import (
     ImageRecord,
     LogRecord,
     PageCache,
-    Segment,
     log_budget,
     pack,
     pages_max,
@@ -175,14 +174,8 @@ class Sender:
         editions = self._store.editions()
         if not self._succession.check(editions):
             return f"an application to write to {file.path.name}"
-        latest = next(
-            (
-                edition
-                for edition in editions[:1]
-                if self._state.owns(edition.fence) and self._store.has_image(edition)
-            ),
-            None,
-        )
+        is_own = editions and self._state.owns(editions[0].fence) and self._store.has_image(editions[0])
+        latest = editions[0] if is_own else None
         is_cut_off = self._store.is_cut_off()
         if is_cut_off:
             self._question_due_s, self._question_delay_s = now_s, 0.0
@@ -273,8 +266,7 @@ class Sender:
         if latest and len(latest.image.inherited) < SENT_SEGMENTS_MAX:
             cache = log.cache if log else self._prepare_to_inherit(latest)
         if latest and cache and self._suits_log(latest):
-            inherited = *latest.image.inherited, Segment(latest.id, latest.fence, latest.records)
-            image = latest.image._replace(inherited=inherited)
+            image = latest.image._replace(inherited=latest.segments)
             log = self._begin_edition(editions, image, latest.base, cache)
             self._append(log, self._spool.hold(self._file.changed))
         else:

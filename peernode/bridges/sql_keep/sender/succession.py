@@ -178,10 +178,7 @@ class Succession:
             if state.has_seen(edition.fence, edition.records):  # a later edition has inherited it
                 continue
             if edition.head.total == self._file.checksums.total or self._save_edition(edition):
-                for _, fence, records in (
-                    *edition.image.inherited,
-                    (edition.id, edition.fence, edition.records),
-                ):
+                for _, fence, records in edition.segments:
                     state.seen[fence] = max(records, state.seen.get(fence, 0))
                 self.save_state()
 

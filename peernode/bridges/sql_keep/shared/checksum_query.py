@@ -12,7 +12,7 @@ from ....bridge_reports import KEEP_TOPIC as TOPIC
 from ....client import Client, PeernodeError
 from ...cluster_clock import ClusterClock
 from ...main_loop import RESPONSE_TIMEOUT_S, request_reports, survey_reports
-from ...replica_freshness import leaf_doubts
+from ...replica_freshness import leaf_doubts, using_timeout
 from .page_checksums import FileHead, FileSnapshot
 from .sender_reports import SenderReport, latest_reports
 from .sent_store import SentStore, open_page_store
@@ -38,8 +38,7 @@ def statuses(node: Client) -> list[Report]:
     sender's last report.
     """
     stored, doubts = survey_reports(node, "keep")
-    timeout_s, node.timeout_s = node.timeout_s, min(node.timeout_s, RESPONSE_TIMEOUT_S)
-    try:
+    with using_timeout(node, min(node.timeout_s, RESPONSE_TIMEOUT_S)):
         # These are read first, so that a copy does not lack a version merely because it was asked earlier.
         reported = latest_reports(node) if any(report["role"] == RECEIVES for report in stored) else {}
         groups: dict[str, list[Report]] = {}
@@ -54,8 +53,6 @@ def statuses(node: Client) -> list[Report]:
             for report in group:
                 if report["role"] == RECEIVES and not report.get("collects"):
                     locate(node, report, reported.get(name))
-    finally:
-        node.timeout_s = timeout_s
     now_ms = ClusterClock(node).now_ms()
     found = []
     for name, group in sorted(groups.items()):

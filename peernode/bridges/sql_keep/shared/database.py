@@ -18,7 +18,6 @@ from pathlib import Path
 
 from ....system.descriptors import SQLITE_FULL_SYNC
 from . import page_checksums
-from .chunk_reader import ChunkReader
 from .file_permissions import PERMISSIONS, FileOwner, assign_owner, copy_owner
 from .kernel_cache import KernelCache
 from .page_checksums import (
@@ -33,7 +32,7 @@ from .page_checksums import (
 )
 from .page_collections import PageMap, PageSet
 from .page_patch import PagePatch
-from .page_scan import PageScan, ScanCase, uses_wal
+from .page_scan import PageScan, ScanCase, read_pages, uses_wal
 from .raw_file_writer import create, remove_logs, rename, saved_copy_path
 from .tamper_detection import (
     FileTampered,
@@ -89,7 +88,6 @@ class SqliteFile:
         self._recent = RecentChanges()
         self._audited = 0
         self.cache = KernelCache(self._file)
-        self._chunks = ChunkReader(self._file)
         self._created: tuple[int, int] | None = None
         """The size and modification time with which `create` left the file, until it is first opened."""
 
@@ -287,6 +285,11 @@ class SqliteFile:
         create(name, self._temporary, copied, count, partial(copy_owner, self.path.stat()))
         return name
 
+    def save_snapshot(self) -> Path:
+        """Save the database as it is now under a new name, as `save_copy` does, and return that name."""
+        with self.snapshot() as read:
+            return self.save_copy(read, len(self.checksums))
+
     def wal_pages(self) -> PageSet:
         """Return the numbers of the pages that the WAL holds."""
         return PageSet(self._wal.committed()[1].pages if self._wal else ())
@@ -309,7 +312,7 @@ class SqliteFile:
 
     def read_file_page(self, number: int) -> bytes:
         """Read a page directly from the main database file, ignoring any newer version in the WAL."""
-        return self._chunks.read(range(number, number + 1), self.page_bytes)
+        return read_pages(self._file, number, 1, self.page_bytes)
 
     def move_aside(self) -> Path | None:
         """Rename whatever is at the path, and close the database. Return the new name, or None if nothing was there.
@@ -365,7 +368,7 @@ class SqliteFile:
     def _connect(self) -> sqlite3.Connection:
         if self._connection is None:
             self._file = os.open(self.path, os.O_RDWR | os.O_NOFOLLOW)
-            self.cache, self._chunks = KernelCache(self._file), ChunkReader(self._file)
+            self.cache = KernelCache(self._file)
             self._connection = sqlite3.connect(  # the workers of a collector take turns with a file
                 self.path, timeout=self.busy_timeout_s, isolation_level=None, check_same_thread=False
             )
@@ -391,7 +394,7 @@ class SqliteFile:
         first_page, count = scan.read_first_page() if header else (b"", 0)
         self.page_count = count
         if case is ScanCase.UNKNOWN_CHANGES:
-            found = self._chunks.checksum_all(scan.read, scan.frames, count, size, self.on_progress)
+            found = scan.checksum_all(count)
         else:
             found = scan.checksum_written(len(self.checksums), count)
         differing = (

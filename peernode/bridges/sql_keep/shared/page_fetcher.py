@@ -8,10 +8,10 @@ that have changed.
 from __future__ import annotations
 
 from contextlib import closing
-from typing import Self
 
 from ....client import Changes, PeernodeError
 from ....limits import PAGES_COMMIT_KEYS_MAX
+from ....system.self_closing import SelfClosing
 from .base_image import BaseImage, chunk_ranges
 from .page_checksums import FileHead
 from .page_patch import PagePatch
@@ -22,7 +22,7 @@ STALL_S = 1.0
 """How long one attempt waits for a chunk of a base image (a full copy) that is not arriving."""
 
 
-class PageFetcher:
+class PageFetcher(SelfClosing):
     """Reads the cluster's version of a database into `patch`.
 
     The local file's checksums must not change meanwhile.
@@ -41,10 +41,7 @@ class PageFetcher:
         self.base_error = ""
         """Why the last attempt could not read the base image (a full copy), if that is why it failed."""
 
-    def __enter__(self) -> Self:
-        return self
-
-    def __exit__(self, *_: object) -> None:
+    def close(self) -> None:
         if self._changes is not None:
             self._changes.close()
 
@@ -75,8 +72,7 @@ class PageFetcher:
         return head if self._page_store.confirms(self._patch, head) else None
 
     def _start_generation(self, head: FileHead) -> None:
-        if self._changes is not None:
-            self._changes.close()
+        self.close()
         if not self._page_store.has_sender:
             self._changes = self._page_store.watch(page_prefix(head.generation))
         self._generation, self._pages_loaded = head.generation, 0
@@ -105,9 +101,8 @@ class PageFetcher:
             if missing:
                 self._read_chunks(head, base, missing)
         except PeernodeError as error:
-            if (
-                self._page_store.base(head) is not None
-            ):  # otherwise it was replaced, and may have been collected
+            # An image that was replaced may have been collected.
+            if self._page_store.base(head) is not None:
                 if error.code not in ("unavailable", "overloaded", "storage_full"):
                     raise
                 self.base_error = self._page_store.blobs().state(base.ref).error or error.message

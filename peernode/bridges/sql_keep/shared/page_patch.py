@@ -15,11 +15,11 @@ from contextlib import closing
 from functools import reduce
 from operator import xor
 from pathlib import Path
-from typing import Self
 
 from ....limits import KEPT_FILE_FREE_BYTES_MIN
 from ....system.descriptors import sync_file
 from ....system.disk_usage import disk_usage
+from ....system.self_closing import SelfClosing
 from ....text.progress import size_text
 from ...history_space import SpaceNeeded
 from .base_image import unpack_chunk
@@ -43,7 +43,7 @@ def incoming_path(database: Path) -> Path:
     return Path(f"{database}-incoming")
 
 
-class PagePatch:
+class PagePatch(SelfClosing):
     """The fetched pages of the cluster's version of `database`, whose own page checksums are `local`.
 
     With `is_dry_run`, the patch keeps no content, and computes the checksum of every page itself, unless it
@@ -64,10 +64,7 @@ class PagePatch:
         self._stored, self._logged = SpooledPages(database.parent), SpooledPages(database.parent)
         self._differing: PageMap | None = None
 
-    def __enter__(self) -> Self:
-        return self
-
-    def __exit__(self, *_: object) -> None:
+    def close(self) -> None:
         with closing(self._stored), closing(self._logged):
             self._image.close()
 

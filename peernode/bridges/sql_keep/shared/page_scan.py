@@ -12,17 +12,19 @@ from enum import Enum, auto
 from itertools import count as count_from
 from pathlib import Path
 
+from .base_image import chunk_ranges
 from .page_checksums import (
     CHANGE_COUNTER_OFFSET,
     FLAGS_OFFSET,
     PAGE_COUNT_OFFSET,
     VALID_FOR_OFFSET,
+    checksums_of,
     header_word,
     page_checksum,
 )
 from .page_collections import PageMap, PageSet
 from .tamper_detection import RecentChanges
-from .transfer import ProgressListener, with_progress
+from .transfer import ProgressListener, Transfer, with_progress
 from .wal import DatabaseBusy, WalFiles, WalIndexHeader, has_wal
 
 
@@ -92,8 +94,7 @@ class PageScan:
         """Return a page of the snapshot, from the WAL unless its latest frame has been checkpointed."""
         if self._wal and (frame := self.frames.get(number)) is not None and frame >= self.checkpointed:
             return self._wal.page(frame)
-        size = self._page_bytes
-        return os.pread(self._file, size, (number - 1) * size).ljust(size, b"\0")
+        return read_pages(self._file, number, 1, self._page_bytes)
 
     def read_first_page(self) -> tuple[bytes, int]:
         """Return page 1 and the size of the database in pages. The file must not be empty."""
@@ -113,6 +114,24 @@ class PageScan:
         for number in self._reading(recent.sample(count) if is_explained else range(1, count + 1)):
             if number not in self._written and number <= (self.index.pages or number):
                 yield number
+
+    def checksum_all(self, count: int) -> Iterator[tuple[int, int]]:
+        """Yield the number and the checksum of each of the database's `count` pages.
+
+        The main file is read in the chunks of a base image (a full copy), which is much faster than by pages. Only
+        a chunk that has a page in the WAL is read by pages.
+        """
+        size, has_frames = self._page_bytes, bool(self.frames)
+        if not count:
+            return
+        for numbers in chunk_ranges(count, size):
+            if done := numbers.start - 1:
+                self._on_progress(Transfer("reading", done * size, (count - done) * size))
+            if has_frames and any(number in self.frames for number in numbers):
+                pages = b"".join(map(self.read, numbers))
+            else:
+                pages = read_pages(self._file, numbers.start, len(numbers), size)
+            yield from zip(numbers, checksums_of(numbers, pages), strict=True)
 
     def checksum_written(self, old_count: int, count: int) -> Iterator[tuple[int, int]]:
         """Return the number and checksum of each page that the WAL lists, or by which the database has grown."""
@@ -136,6 +155,12 @@ class PageScan:
 
     def _reading(self, numbers: PageSet | range) -> Iterable[int]:
         return with_progress(numbers, len(numbers), self._page_bytes, "reading", self._on_progress)
+
+
+def read_pages(file: int, first: int, count: int, page_bytes: int) -> bytes:
+    """Read `count` pages of a main file, without regard to its WAL. Pages beyond its end are zeros."""
+    size = count * page_bytes
+    return os.pread(file, size, (first - 1) * page_bytes).ljust(size, b"\0")
 
 
 def uses_wal(path: Path, header: bytes) -> bool:

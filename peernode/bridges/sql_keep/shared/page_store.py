@@ -167,9 +167,8 @@ class PageStore:
         """Yield the keys of pages and log chunks that `head` no longer needs, after a new full copy was stored."""
         first_used = {
             LOG_PREFIX: key_of(LOG_PREFIX, head.start),
-            OVERLAY_PREFIX: page_prefix(
-                head.generation
-            ),  # without a base image, this follows all overlay keys
+            # Without a base image, this follows all overlay keys.
+            OVERLAY_PREFIX: page_prefix(head.generation),
             PAGE_PREFIX: PAGE_PREFIX + (b"\xff" if head.generation else b""),
         }
         for prefix, bound in first_used.items():

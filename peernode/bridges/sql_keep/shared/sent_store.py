@@ -100,6 +100,11 @@ class Edition:
         self.totals = array("Q", [head.total])
         """The file checksum of each version in the log. A receive-only copy does not keep them."""
 
+    @property
+    def segments(self) -> tuple[Segment, ...]:
+        """The parts of the log so far: the inherited ones, and then this edition's own."""
+        return *self.image.inherited, Segment(self.id, self.fence, self.records)
+
     def key(self, index: int) -> bytes:
         """Return the key of a record of the log."""
         return record_key(self.segment_of(index).id, index)
@@ -389,10 +394,8 @@ class SentStore(PageStore):
         on_chunk: Callable[[int], object] | None,
     ) -> Iterator[PageChunk]:
         """Decode the log from `position` to the end of `wanted` into `cache`, and yield the changed pages."""
-        start = wanted.start
-        end = wanted.stop
         changed = set[int]()
-        for value in self.values(edition, position, end):
+        for value in self.values(edition, position, wanted.stop):
             if (record := edition.parse(value)) is None or (pages := cache.decode(record)) is None:
                 return  # the file checksum will not match
             changed.update(pages)
@@ -400,8 +403,8 @@ class SentStore(PageStore):
             yield {number: zlib.compress(page, 1) for number, page in evicted.items() if number in changed}
             changed.difference_update(evicted)
             position += 1
-            if on_chunk and start < position < end:
-                on_chunk(position - start)
+            if on_chunk and wanted.start < position < wanted.stop:
+                on_chunk(position - wanted.start)
         self._decoded = None if self._is_for_copy else (edition, position, cache)
         yield {number: zlib.compress(cache.pages[number], 1) for number in changed}
 
@@ -464,10 +467,8 @@ class SentStore(PageStore):
     def delete(self, is_obsolete: Callable[[int, int], bool]) -> None:
         """Delete each stored full copy and log record for which `is_obsolete(fencing token, log position)` holds."""
         kept = [edition for edition in self.editions() if not is_obsolete(edition.fence, edition.records)]
-        images, logs = (
-            {edition.fence for edition in kept},
-            {fence for edition in kept for fence in edition.fences},
-        )
+        images = {edition.fence for edition in kept}
+        logs = {fence for edition in kept for fence in edition.fences}
 
         def is_unneeded(key: bytes, value: bytes) -> bool:
             if (position := position_of(key, value)) is None:

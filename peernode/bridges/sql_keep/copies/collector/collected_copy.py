@@ -319,10 +319,7 @@ class CollectedCopy:
             raise OSError(
                 "its directory was moved, replaced or unmounted; put it back, or restart the command"
             )
-        if self._opened is not None and (self._opened[0], self._file) != (
-            source,
-            os.path.realpath(self.path),
-        ):
+        if self._opened and (self._opened[0] != source or self._file != os.path.realpath(self.path)):
             self.close()
         if source is None:
             return Outcome(), ""
@@ -355,10 +352,8 @@ class CollectedCopy:
 
     def _open(self, source: Source) -> tuple[Source, LocalCopy, PageStore]:
         shared, self._file = self._collection, os.path.realpath(self.path)
-        path, store = (
-            Path(self._file),
-            (SentStore if source.has_sender else PageStore)(shared.node, self.keyspace),
-        )
+        path = Path(self._file)
+        store = (SentStore if source.has_sender else PageStore)(shared.node, self.keyspace)
         with ExitStack() as stack:
             file = self._open_file(path, stack)
             local = LocalCopy(
