@@ -102,11 +102,8 @@ class ExpectedBridges:
         """
         self._is_saved = True
         with suppress(OSError, msgspec.DecodeError):
-            self._expected = dict(
-                msgspec.json.decode(
-                    data_dir.expected_bridges(), type=list[tuple[BridgeIdentity, Expectation]]
-                )
-            )
+            saved = data_dir.expected_bridges()
+            self._expected = dict(msgspec.json.decode(saved, type=list[tuple[BridgeIdentity, Expectation]]))
         self._not_back = set(self._expected)
 
     def why_stopped(self, bridge: BridgeIdentity) -> str:

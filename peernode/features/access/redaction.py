@@ -39,11 +39,9 @@ def visible_finding(login: Login | None, finding: NodeFinding) -> NodeFinding:
 
 def visible_reports(login: Login, response: EventRequestResponse) -> EventRequestResponse:
     """Return the replies to a request for diagnostic reports as `login` may see them."""
-    return (
-        response
-        if _may_see_keys(login)
-        else {"replies": [_report(login, reply) for reply in response["replies"]]}
-    )
+    if _may_see_keys(login):
+        return response
+    return {"replies": [_report(login, reply) for reply in response["replies"]]}
 
 
 def visible_leaf(login: Login | None, leaf: Leaf) -> Leaf:

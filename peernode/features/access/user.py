@@ -110,9 +110,8 @@ def add(api: Api, params: UserName, respond: Responder[UserChangeResponse], sink
 def remove(
     api: Api, params: UserName, respond: Responder[UserChangeResponse], sink: NotificationSink
 ) -> None:
-    _store(
-        api, AccessRow(params.name, is_removal=True), params.wait_ms, sink, respond, lambda response: response
-    )
+    row = AccessRow(params.name, is_removal=True)
+    _store(api, row, params.wait_ms, sink, respond, lambda response: response)
 
 
 def grant(
@@ -121,14 +120,8 @@ def grant(
     if isinstance(permission := _parse_grant(api, params), RequestError):
         respond(permission)
     else:
-        _store(
-            api,
-            AccessRow(params.name, grant=permission),
-            params.wait_ms,
-            sink,
-            respond,
-            lambda response: response,
-        )
+        row = AccessRow(params.name, grant=permission)
+        _store(api, row, params.wait_ms, sink, respond, lambda response: response)
 
 
 def ungrant(api: Api, params: UserGrant, respond: Responder[UngrantResponse], sink: NotificationSink) -> None:
@@ -143,9 +136,8 @@ def ungrant(api: Api, params: UserGrant, respond: Responder[UngrantResponse], si
         )
         return {**change, "covered_by": list(map(grant_view, wider))}
 
-    _store(
-        api, AccessRow(params.name, is_removal=True, grant=permission), params.wait_ms, sink, respond, view
-    )
+    row = AccessRow(params.name, is_removal=True, grant=permission)
+    _store(api, row, params.wait_ms, sink, respond, view)
 
 
 def password(
@@ -183,14 +175,8 @@ def revoke(
     def view(change: UserChangeResponse) -> UserRevokeResponse:
         return {**change, "id": credential_text(credential)}
 
-    _store(
-        api,
-        AccessRow(params.name, is_removal=True, credential=credential),
-        params.wait_ms,
-        sink,
-        respond,
-        view,
-    )
+    row = AccessRow(params.name, is_removal=True, credential=credential)
+    _store(api, row, params.wait_ms, sink, respond, view)
 
 
 def list_all(api: Api, params: UserList, respond: Responder[list[UserView]]) -> None:

@@ -166,11 +166,8 @@ def offer(api: Api, params: BlobChunks, respond: Responder[OfferResponse], sink:
 
     async def work(upload: Upload) -> OfferResponse:
         parts = split_chunk_list(params.chunks, CHUNKS_AT_ONCE_MAX) or [b""]
-        return {
-            "missing": b"".join(
-                [pack_chunk_list(await upload.missing(_parse_chunks(part))) for part in parts]
-            )
-        }
+        missing = [pack_chunk_list(await upload.missing(_parse_chunks(part))) for part in parts]
+        return {"missing": b"".join(missing)}
 
     _run_on_upload(api, sink, params, work, respond)
 
@@ -233,15 +230,14 @@ def state(api: Api, params: BlobQuery, respond: Responder[StateResponse]) -> Non
     """Report how much of a blob this node holds, after waiting for it to be complete."""
 
     async def work(keyspace: int) -> StateResponse:
-        held = await blob_service(api.runtime).state(keyspace, _parse_ref(params.ref), params.wait_ms / 1000)
+        blobs = blob_service(api.runtime)
+        held = await blobs.state(keyspace, _parse_ref(params.ref), params.wait_ms / 1000)
         return {
             "size": held.size,
             "bytes_held": held.bytes_held,
             "is_complete": held.is_complete,
             "error": held.error,
-            "pause_ms": round(1000 * BLOB_PACED_REST_MAX_S)
-            if blob_service(api.runtime).pacer.is_active
-            else 0,
+            "pause_ms": round(1000 * BLOB_PACED_REST_MAX_S) if blobs.pacer.is_active else 0,
         }
 
     _run(api, params.keyspace, work, respond)
@@ -253,12 +249,9 @@ def list_chunks(
     """Read the chunk list of a blob. A client that has named no user also learns where the chunks are stored."""
 
     async def work(keyspace: int) -> ListResponse:
-        chunks = await blob_service(api.runtime).chunk_list(
-            keyspace, _parse_ref(params.ref), params.wait_ms / 1000
-        )
-        directory = (
-            b"" if sink.login else bytes(blob_service(api.runtime).files.root.absolute() / str(keyspace))
-        )
+        blobs = blob_service(api.runtime)
+        chunks = await blobs.chunk_list(keyspace, _parse_ref(params.ref), params.wait_ms / 1000)
+        directory = b"" if sink.login else bytes(blobs.files.root.absolute() / str(keyspace))
         return {"chunks": pack_chunk_list(chunks), "directory": directory}
 
     _run(api, params.keyspace, work, respond)

@@ -235,9 +235,8 @@ class Upload:
                 RequestError("invalid", f"a chunk must have between 1 and {CHUNK_BYTES_MAX} bytes")
             )
         new = {chunk.hash for chunk in chunks} - self._lease.hashes
-        if (
-            len(self._lease.hashes) + len(new) > 2 * BLOB_CHUNKS_MAX
-        ):  # a client may replace what it has offered
+        # A client may replace what it has offered.
+        if len(self._lease.hashes) + len(new) > 2 * BLOB_CHUNKS_MAX:
             raise BlobError(TOO_LARGE)
         self._lease.hashes |= new
 

@@ -119,11 +119,9 @@ class Candidate(NamedTuple):
 
 def reply_view(api: Api, received: SubscriberReply) -> ReplyView:
     origin = name_of(api, received.node)
-    return (
-        {"origin": origin, "error": received.error}
-        if received.data is None
-        else {"origin": origin, "data": received.data}
-    )
+    if received.data is None:
+        return {"origin": origin, "error": received.error}
+    return {"origin": origin, "data": received.data}
 
 
 class StagedRequest:

@@ -202,10 +202,8 @@ class BlobChannel(ChannelHandler):
 
     async def _fetch(self, transfers: Transfers, effect: FetchLeafBlob) -> None:
         link = transfers.link
-        keyspace = effect.keyspace
-        ref = effect.ref
         problem = ""
-        source, may_read = BlobOnLink(transfers, ref), self._may_read(link, keyspace)
+        source, may_read = BlobOnLink(transfers, effect.ref), self._may_read(link, effect.keyspace)
         try:
             await self._leaf_transfers.receive(source, link.peer, effect, may_read)
         except (BlobError, BulkError) as error:

@@ -164,13 +164,8 @@ def all_conflicts(api: Api, params: KvConflicts, respond: Responder[Any], sink: 
             respond({**page, "next": page["next"] or SHARDED_CURSOR})
         else:
             shards = api.node.shards
-            _list_conflicts(
-                api,
-                [definition for definition in shards.definitions.values() if shards.find(definition.name)],
-                params,
-                respond,
-                sink,
-            )
+            named = [definition for definition in shards.definitions.values() if shards.find(definition.name)]
+            _list_conflicts(api, named, params, respond, sink)
 
     api.when_durable(read)
 
@@ -182,15 +177,10 @@ def _list_conflicts(
     respond: Responder[Any],
     sink: NotificationSink,
 ) -> None:
-    after = (
-        params.after[len(SHARDED_CURSOR) :]
-        if params.after and params.after.startswith(SHARDED_CURSOR)
-        else None
-    )
-    ids, limit = (
-        {definition.name: definition.id.to_bytes(8, "big") for definition in definitions},
-        min(params.limit, SCAN_ITEMS_MAX),
-    )
+    start = params.after or b""
+    after = start.removeprefix(SHARDED_CURSOR) if start.startswith(SHARDED_CURSOR) else None
+    ids = {definition.name: definition.id.to_bytes(8, "big") for definition in definitions}
+    limit = min(params.limit, SCAN_ITEMS_MAX)
 
     def position_of(item: Undecided) -> bytes:
         return ids[item["keyspace"]] + item["key"]

@@ -270,7 +270,8 @@ def run_service(view: Api, call: ServiceCall, respond: Callable[[object], None])
         function = partial(_run_conditional, function)
     if call.caller is not None:
         function = partial(_run_for_caller, function, call, call.caller)
-    if not call.after:
+    heads = replica_heads_of(view, call.after) if call.after else []
+    if not call.after or has_reached(replica_of(view), heads):
         function(view, call.params, respond)
         return
 
@@ -280,13 +281,9 @@ def run_service(view: Api, call: ServiceCall, respond: Callable[[object], None])
         else:
             respond(outcome)
 
-    heads = replica_heads_of(view, call.after)
-    if has_reached(replica_of(view), heads):
-        function(view, call.params, respond)
-    else:
-        user = call.caller.user if call.caller else ""
-        for_write = call.is_write and not METHOD_TABLE.get(call.service, WRITE).reads_store
-        wait_for_heads(view, user, tuple(heads), on_caught_up, for_write=for_write)
+    user = call.caller.user if call.caller else ""
+    for_write = call.is_write and not METHOD_TABLE.get(call.service, WRITE).reads_store
+    wait_for_heads(view, user, tuple(heads), on_caught_up, for_write=for_write)
 
 
 def _run_conditional(
@@ -297,11 +294,8 @@ def _run_conditional(
     conditions.is_used = True
     refusal = conditions.shard_refusal(replica, view.now().mono_s)
     if refusal is None or mode_of(view, replica.definition.name, params) is not ConditionMode.STRICT:
-        function(
-            view,
-            params,
-            with_decided(respond, "cluster" if conditions.shards.may_decide(replica) else "local"),
-        )
+        may_decide = conditions.shards.may_decide(replica)
+        function(view, params, with_decided(respond, "cluster" if may_decide else "local"))
     else:
         respond(refusal)
 

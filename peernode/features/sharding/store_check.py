@@ -32,10 +32,8 @@ def check_shards(
         is_skipped = skips_unavailable and isinstance(outcome, RequestError) and outcome.code == "unavailable"
         outcomes.append({} if is_skipped else outcome)
         if len(outcomes) == len(shards):
-            error = next(
-                (other_outcome for other_outcome in outcomes if isinstance(other_outcome, RequestError)), None
-            )
-            respond(error or {})
+            errors = (outcome for outcome in outcomes if isinstance(outcome, RequestError))
+            respond(next(errors, None) or {})
 
     for shard in shards:
         # A check can take minutes, and only a long poll lets other requests for the shard change replicas meanwhile.

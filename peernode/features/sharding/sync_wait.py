@@ -73,9 +73,8 @@ async def wait_for_shards(
     rounds = [ROUNDS.get(api).join(definition, survey) for definition in sharded_keyspaces(api, names)]
     for joined in rounds:
         await joined.done.wait()
-    return [head for current in rounds for head in current.heads], [
-        gap for current in rounds for gap in current.missing
-    ]
+    heads = [head for current in rounds for head in current.heads]
+    return heads, [gap for current in rounds for gap in current.missing]
 
 
 def sharded_keyspaces(api: Api, names: tuple[str, ...] | None) -> list[KeyspaceDefinition]:

@@ -31,12 +31,12 @@ from ...api.call_shares import CALL_SHARES, SHARD_WATCHERS
 from ...api.data.watch import FOREIGN_TOKEN, MALFORMED_TOKEN, KvWatch, WatchResponse, with_resume_token
 from ...api.display_names import version_of
 from ...api.rpc_types import Responder
-from ...api.session_tokens import SessionHeads, decode_session_token
 from ...api.subscriptions import NotificationSink, Subscription
 from ..watch_names import WATCH_NAMES
 from .routing import ROUTER
 from .services import UNKNOWN_RESULT, ServiceCall
 from .shard_api import replica_of
+from .tokens import shard_heads_in
 
 TICK_S = 1.0
 """How often failed polls are repeated and expired watchers are closed."""
@@ -117,11 +117,9 @@ class ShardedSubscription:
         """The heads of the client's session token that the first poll of each shard waits for."""
 
     def start(self) -> None:
-        if self._params.after and isinstance(
-            session := decode_session_token(self._params.after), SessionHeads
-        ):
+        if heads := shard_heads_in(self._params.after):
             self._session_heads = {
-                shard: heads_of_shard((self._keyspace, shard), session.shards) for shard in self.state.shards
+                shard: heads_of_shard((self._keyspace, shard), heads) for shard in self.state.shards
             }
         self._subscription.on_drained, self._subscription.on_close = self._on_drained, self._close
         self._hub.watches.add(self)
