@@ -407,7 +407,7 @@ def restore(
         "keyspaces_created": stats.created,
         "not_restored": withheld,
     }
-    report.notes = [*stats.notes, *omissions(trailer, has_users=bool(has_users))]
+    report.notes += [*stats.notes, *omissions(trailer, has_users=bool(has_users))]
     if stats.created:
         report.notes.append(f"created {', '.join(printable(name.encode()) for name in stats.created)}")
     if kept := unchanged - settled - sum(restore.withheld + restore.failed for restore in manual.values()):

@@ -288,3 +288,12 @@ def test_a_writer_recovers_and_erases_with_the_commands(web, node, tmp_path, mon
     monkeypatch.setattr(harness, "environment", lambda home: environment(home) | login)
     for words in ("set own/a 1", "del own/a", "kv recover own/a", "kv erase own/a"):
         assert (result := run(web, *words.split())).returncode == 0, result.stderr
+
+
+def test_restore_says_what_it_could_not_keep(daemons, tmp_path):
+    """The value that it overwrites is too large for a record."""
+    with daemons("a").start().connect() as node:
+        node.put("a", "1")
+        assert daemons.command("backup", str(tmp_path / "file")).returncode == 0
+        node.put("a", bytes(VALUE_BYTES_MAX))
+    assert "could not be kept" in daemons.command("restore", str(tmp_path / "file"), "--overwrite").stderr
