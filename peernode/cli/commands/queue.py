@@ -23,13 +23,13 @@ from ...client.jobs.outcomes import Job
 from ...system.boot_clock import WAKE_CHECK_S
 from ...system.service_manager import Stage, report_stage
 from ...text.json_bytes import as_json
-from ..global_options import Context, Duration, WrapperCommand, client_command, plain_group
+from ..global_options import Context, Duration, WrapperCommand, client_command, keyspace_option, plain_group
 from ..log_timestamps import with_timestamps
 from ..output import format_age, one_line, printable
 
 COUNT_MAX = 100_000
 """The number at which `ls` stops counting, so that it answers quickly."""
-KEYSPACE = click.option("--keyspace", default="jobs", metavar="NAME", help="The queue's keyspace.")
+KEYSPACE = keyspace_option(default="jobs", help="The queue's keyspace.")
 NAME = click.argument("name")
 
 
@@ -41,7 +41,7 @@ def queue() -> None:
     """
 
 
-@client_command("put")
+@queue.subcommand("put")
 @NAME
 @click.argument("data")
 @click.option("--delay", type=Duration(), default="0s", metavar="10m", help="Start no earlier than this.")
@@ -144,7 +144,7 @@ def run_command(context: Context, command: list[str], job: Job) -> None:
         raise JobEnded(outcome)
 
 
-@client_command("ls")
+@queue.subcommand("ls")
 @click.argument("name", required=False)
 @click.option("--failed", is_flag=True, help="List the failed jobs of the queue NAME, with their errors.")
 @KEYSPACE
@@ -217,7 +217,7 @@ def table_row(summary: Summary) -> tuple[str, ...]:
     return one_line(summary["name"]), *(f"{count}{'+' * (count >= COUNT_MAX)}" for count in counts), age
 
 
-@client_command("retry")
+@queue.subcommand("retry")
 @NAME
 @click.argument("ids", nargs=-1, metavar="[ID]...")
 @click.option("--all", "is_all", is_flag=True, help="Retry all failed jobs.")
@@ -239,7 +239,7 @@ def retry(context: Context, name: str, ids: tuple[str, ...], is_all: bool, keysp
     context.output.result({"retried": len(retried)}, f"retried {len(retried)}")
 
 
-@client_command("purge")
+@queue.subcommand("purge")
 @NAME
 @click.option("--failed", is_flag=True, help="Delete only the failed jobs.")
 @KEYSPACE
@@ -254,7 +254,6 @@ def purge(context: Context, name: str, failed: bool, keyspace: str) -> None:
     context.output.result({"deleted": count}, f"deleted {count}")
 
 
-for subcommand in (put, work, ls, retry, purge):
-    queue.add_command(subcommand)
+queue.add_command(work)
 
 COMMANDS = {"queue": queue}
