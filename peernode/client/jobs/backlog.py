@@ -10,6 +10,8 @@ from .store import QueueStore, Row
 
 DELAYED_RECHECK_S = 0.5
 """How often a worker looks for new delayed jobs while ready ones fill its page."""
+RESCAN_S = 0.25
+"""How often a worker scans a backlog from its start. Otherwise it skips the tombstones of claimed jobs."""
 UNWANTED_CHANGES_MAX = 300
 """The changes after which a worker that has enough to do ends its watch. Following a backlog would only cost time."""
 
@@ -22,12 +24,19 @@ class Backlog:
         self.is_wanted = False
         """Whether the worker has seen the end of the queue, and so needs a watch."""
         self._unwanted_changes = 0
-        self._delayed_due_s = 0.0
+        self._delayed_due_s = self._rescan_s = 0.0
+        self._start: bytes | None = None
+        """A key just before the first row of the last page, if that page was full of ready jobs."""
 
     def head(self, limit: int) -> Steps[tuple[list[Row], float]]:
         """Return the first rows that may start, in order, and the time until the next delayed one may."""
-        page = yield from self._store.page(WAITING, limit)
+        if self._start is None or monotonic_s() >= self._rescan_s:
+            self._start, self._rescan_s = None, monotonic_s() + RESCAN_S
+        page = yield from self._store.page(WAITING, limit, self._start)
         rows, has_delayed = page.rows, page.next is None or page.next >= DELAYED
+        has_skipped, self._start = self._start is not None, None if has_delayed else rows[0].key[:-1]
+        if has_skipped and has_delayed:  # the backlog ends here, and a job may have been put back before it
+            return (yield from self.head(limit))
         if not has_delayed and monotonic_s() >= self._delayed_due_s:
             rows += (yield from self._store.page(DELAYED, limit)).rows
             has_delayed = True

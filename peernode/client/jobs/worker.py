@@ -29,8 +29,10 @@ from .store import QueueStore, Row
 from .turns import Turns
 
 LOG = logging.getLogger("peernode")
-BATCH_JOBS_MAX = 100
+BATCH_JOBS_MAX = 300
 """The jobs that one commit claims, and those that it acknowledges."""
+BATCH_REWRITES_MAX = 60
+"""The jobs that one commit puts back or fails. Their entries must fit into the transaction beside the record."""
 BATCH_DATA_BYTES = 1 << 20
 """The data after which a commit claims no further job."""
 RECORD_BYTES_MAX = 200 << 10
@@ -173,7 +175,9 @@ class Worker:
                     self.finish(job, job.interruption)
 
     def _first_ended(self) -> list[Ended]:
-        return list(islice(self._ended.copy(), BATCH_JOBS_MAX))
+        ended = list(islice(self._ended.copy(), BATCH_JOBS_MAX))
+        rewrites = [index for index, run in enumerate(ended) if run.outcome is not End.DONE]
+        return ended[: rewrites[BATCH_REWRITES_MAX]] if len(rewrites) > BATCH_REWRITES_MAX else ended
 
     def _survey(self) -> Steps[None]:
         if monotonic_s() >= self._maintenance.due_s:

@@ -2,6 +2,7 @@
 
 import asyncio
 import json
+import logging
 import os
 import signal
 import subprocess
@@ -336,3 +337,16 @@ def test_put_fails_without_a_majority_and_on_a_leaf(daemons):
         with pytest.raises(peernode.PeernodeError) as raised:
             node.queue("mail").put("3")
     assert raised.value.exit_code == daemons.command("queue", "ls", "--node", "c").returncode == 5
+
+
+def test_a_full_batch_of_failures_fits_into_its_commits(node):
+    """The queue's name, the jobs and their errors all have their largest size."""
+    queue = node.queue("n" * 100)
+    queue.put_many([b"fast"] * 600 + [bytes(1500)] * 300)
+    worker_log = logging.getLogger("peernode")
+    worker_log.disabled = True  # logging would make the jobs too slow for a large batch
+    try:
+        queue.work(lambda job: job.data == b"fast" or int("x" * 600), tries=1, until_empty=True)
+    finally:
+        worker_log.disabled = False
+    assert queue.counts() == EMPTY | {"failed": 300}
