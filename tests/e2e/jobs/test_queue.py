@@ -106,8 +106,9 @@ def test_each_job_runs_once_and_leaves_no_key(queue, node, name):
     assert (keys_of(node, name), queue.oldest_s()) == ([], None)
 
 
-def test_a_failing_job_ends_in_the_failed_list(queue, node, name):
+def test_a_failing_job_ends_in_the_failed_list(queue, node, name, caplog):
     """It keeps its data, and `retry` gives it all its tries again."""
+    caplog.set_level(logging.CRITICAL, "peernode")  # pytest-xdist cannot send a log with a lone surrogate
     job_id, attempts = queue.put(bytes(2000)), []
 
     def fail(job):
