@@ -14,6 +14,7 @@ OWNER_ONLY_METHODS = {
     "keyspace.rebalance",
     "keyspace.voters",
     "keyspace.vouch",
+    "kv.retain",
     "node.tags",
     "store.copy",
     "store.seen",

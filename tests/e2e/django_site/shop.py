@@ -25,7 +25,7 @@ if not settings.configured:
             "SESSION_ENGINE": "django.contrib.sessions.backends.cache",
         }
     else:
-        exec(re.search(r"```python\n(CACHES = .*?)```", MANUAL.read_text(), re.DOTALL)[1], {}, SETTINGS)
+        exec(re.search(r"```python\n(.*?)```", MANUAL.read_text(), re.DOTALL)[1], {}, SETTINGS)
     settings.configure(**SETTINGS)
     django.setup()
 
