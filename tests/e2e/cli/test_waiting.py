@@ -70,7 +70,11 @@ def test_a_paused_daemon(daemons: Daemons) -> None:
     """Commands name a daemon that does not respond. With JSON or --quiet, they stay silent."""
     a = daemons("a").start()
     a.process.send_signal(signal.SIGSTOP)
-    with started(daemons, "--json set j v", "-q set q v", "set k v", "get k") as (*silent, write, read):
+    with started(daemons, "--json set j v", "-q set q v", "set k v --no-history", "get k") as (
+        *silent,
+        write,
+        read,
+    ):
         for command in (write, read):
             command.await_notice(f"the daemon at {a.directory}/sock does not respond")
         assert write.interrupt() == "interrupted: the daemon may still carry out the request"
