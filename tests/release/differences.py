@@ -28,6 +28,9 @@ TESTS = {
         "tests/e2e/client/test_near_cache.py::test_cache_is_bypassed_if_the_daemon_lacks_tracking": (
             "it imitates a daemon of 0.x, which clients no longer serve"
         ),
+        "tests/e2e/docs/test_readme.py::test_backup": (
+            "`del` now also says on stderr that it has kept the value; today's test runs the same page"
+        ),
         "tests/e2e/client/test_remote_clients.py::test_remote_client_tracks_membership_changes": (
             "its program calls the undocumented alias `connect_asyncio`; today's test has the same promise"
         ),
