@@ -5,8 +5,6 @@ shape of its kind before it is used. Unknown fields are kept, because a newer br
 commands and the dashboard use this module, so it does no I/O and depends on neither.
 """
 
-from __future__ import annotations
-
 import json
 import math
 import re
@@ -266,7 +264,7 @@ def _bridge_of(report: Report) -> tuple[str, str]:
 def _decode(data: bytes | None, shape: Shape) -> Report | None:
     try:
         value: Report = json.loads(data or b"")
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         return None
     return value if _is_bounded(value) and shape(value) else None
 

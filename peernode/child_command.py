@@ -5,8 +5,6 @@ inherit. A process escapes only if it both detaches and clears its environment. 
 other systems only the command itself is terminated.
 """
 
-from __future__ import annotations
-
 import math
 import os
 import select
@@ -185,7 +183,7 @@ def run_capturing(
     ) as (process, tree):
         assert process.stdout is not None and process.stderr is not None
         pipe_inode = os.fstat(process.stdout.fileno()).st_ino
-        copier_ended, copier_runs = map(FileIO, os.pipe(), "rw")
+        copier_ended, copier_runs = map(FileIO, os.pipe(), "rw", strict=False)
         errors = FileIO(os.dup(process.stderr.fileno()))
         copier = Thread(target=_pass_on, args=(errors, tail, copier_runs), daemon=True)
         copier.start()

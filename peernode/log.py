@@ -5,8 +5,6 @@ logged. If the reader stalls (a terminal after Ctrl-S, a hung log collector), li
 never blocks.
 """
 
-from __future__ import annotations
-
 import json
 import select
 import sys
@@ -147,7 +145,7 @@ class Log:
         self.bar.clear()
         try:
             print(line[:LINE_CHARS_MAX], file=self._out, flush=True)
-        except (BrokenPipeError, OSError):
+        except BrokenPipeError, OSError:
             pass  # a closed log is no reason to stop serving
 
 
@@ -166,7 +164,7 @@ def _is_writable(out: TextIO) -> bool:
     poller = select.poll()
     try:
         poller.register(out, select.POLLOUT)
-    except (OSError, ValueError):  # an in-memory stream
+    except OSError, ValueError:  # an in-memory stream
         return True
     return bool(poller.poll(0))
 

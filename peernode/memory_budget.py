@@ -15,8 +15,6 @@ A smaller size never evicts a key or makes a write less durable. It has these co
 - Contended keys: the conflict log can list more values that were merely overwritten.
 """
 
-from __future__ import annotations
-
 import msgspec
 
 from peernode.protocol import limits as core_limits

@@ -1,7 +1,5 @@
 """The table of all RPC methods and their properties, shared by frontends, clients and the documentation."""
 
-from __future__ import annotations
-
 from typing import Any, NamedTuple
 
 

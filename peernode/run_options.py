@@ -1,7 +1,5 @@
 """The options of `peernode run`, as the command line passes them to the daemon."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 from pathlib import Path
 

@@ -11,8 +11,6 @@ Readers ignore unknown fields, and skip every other key under the prefix. Client
 depend only on the standard library.
 """
 
-from __future__ import annotations
-
 import json
 import re
 from collections.abc import Iterable
@@ -101,7 +99,7 @@ def parse_instance(key: bytes, value: bytes) -> tuple[str, Registration] | None:
         return name, Registration(
             **{field: fields[field] for field in Registration._fields if field in fields}
         ).validated()
-    except (ValueError, TypeError, RecursionError):
+    except ValueError, TypeError, RecursionError:
         return None
 
 

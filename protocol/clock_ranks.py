@@ -1,7 +1,5 @@
 """The rank of a clock, which says how far it can be trusted, and its encoding in an advertised time."""
 
-from __future__ import annotations
-
 from enum import IntEnum
 
 RANK_SHIFT = 58

@@ -1,7 +1,5 @@
 """Recognizes the frames that may carry credentials, which must stay out of a link's compression window."""
 
-from __future__ import annotations
-
 from .access import rows
 from .features.sharding.forwarding.messages import Forward
 from .lifecycle import client_tickets, node_tickets

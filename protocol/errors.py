@@ -6,12 +6,9 @@
 - An error that clients must expect, such as `not_found` or `conflict`, is returned as a `RequestError` value.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import contextmanager
 from enum import StrEnum
-from typing import TypeVar
 
 import msgspec
 
@@ -54,8 +51,6 @@ class ProtocolViolation(Exception):
 DECODE_ERRORS = (msgspec.MsgspecError, ValueError, OverflowError, RecursionError)
 """All exceptions that msgspec may raise when it decodes untrusted bytes."""
 
-T = TypeVar("T")
-
 
 @contextmanager
 def rejecting_malformed(subject: str) -> Iterator[None]:
@@ -66,7 +61,7 @@ def rejecting_malformed(subject: str) -> Iterator[None]:
         raise ProtocolViolation(CloseReason.MALFORMED, f"{subject}: {error}") from None
 
 
-def try_decode(data: bytes | msgspec.Raw | None, kind: type[T]) -> T | None:
+def try_decode[T](data: bytes | msgspec.Raw | None, kind: type[T]) -> T | None:
     """Decode untrusted MessagePack. Return None if it is missing or malformed."""
     try:
         return msgspec.msgpack.decode(data or b"", type=kind)

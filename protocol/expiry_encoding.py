@@ -21,8 +21,6 @@
   Otherwise it is *weak*: its author only incremented or deleted the counter, and knew of no expiry.
 """
 
-from __future__ import annotations
-
 _VERSIONED = 1 << 60
 _COUNTER = 1 << 61
 _EPHEMERAL = 1 << 62

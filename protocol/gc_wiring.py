@@ -1,7 +1,5 @@
 """Constructs the garbage collector of one store, and lists its tasks in the order in which they run."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 from typing import Protocol
 

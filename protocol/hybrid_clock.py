@@ -7,8 +7,6 @@ that replaces such an entry is stamped above it, so a write always wins against 
 and a wrong year stays with its key.
 """
 
-from __future__ import annotations
-
 from .clock import AHEAD_MAX_MS, COUNTER_BITS, ClusterTime, floor_at, timestamp_ms
 from .types import Instant
 

@@ -4,8 +4,6 @@ All other inputs are defined with the component that handles them. A request is 
 outcomes.py). Its `ref` is an opaque handle that the node copies into the `Reply`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Literal
 

@@ -13,8 +13,6 @@ in keys. Every pattern is valid. Matching never backtracks into a `*`: the earli
 leaves the most input for the rest of the pattern. One key therefore costs at most len(key) * len(pattern) steps.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Mapping
 from typing import Annotated

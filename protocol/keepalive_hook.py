@@ -4,13 +4,8 @@ A turn runs without a pause. One that writes, rolls back or reads 100,000 rows t
 heartbeat. Nothing that the core decides depends on these reports.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Iterable, Iterator
 from itertools import chain, islice
-from typing import TypeVar
-
-T = TypeVar("T")
 
 ITEMS_PER_REPORT = 16
 """The number of items that a long loop processes between two progress reports."""
@@ -26,11 +21,11 @@ class ProgressReporter:
     def __init__(self) -> None:
         self.report: Callable[[], None] = lambda: None
 
-    def track(self, items: Collection[T], per_report: int = ITEMS_PER_REPORT) -> Iterable[T]:
+    def track[T](self, items: Collection[T], per_report: int = ITEMS_PER_REPORT) -> Iterable[T]:
         """Iterate over `items`. If there are many, call `report` once per `per_report` items."""
         return items if len(items) <= per_report else chain.from_iterable(self.slices(items, per_report))
 
-    def slices(self, items: Iterable[T], size: int) -> Iterator[list[T]]:
+    def slices[T](self, items: Iterable[T], size: int) -> Iterator[list[T]]:
         """Yield `items` in lists of at most `size`, and call `report` before each list."""
         rest = iter(items)
         while part := list(islice(rest, size)):

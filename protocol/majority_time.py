@@ -17,8 +17,6 @@ every confirmed one, for when a node is left with no peer, or only with clocks t
 All times here are offsets from the steady time of this node (see clock.py).
 """
 
-from __future__ import annotations
-
 from math import inf
 from typing import NamedTuple
 

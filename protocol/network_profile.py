@@ -4,8 +4,6 @@ The profile tells all failure detectors how long the member may be silent. If th
 of different lengths, the longer one applies.
 """
 
-from __future__ import annotations
-
 from enum import StrEnum
 from math import inf
 

@@ -7,8 +7,6 @@ links. Replies and messages that depend on the rows are held back until the runt
 No data from a peer makes this module raise. A protocol violation closes the peer's link and is counted.
 """
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING
 
 from .config import Config

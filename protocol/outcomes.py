@@ -3,8 +3,6 @@
 Errors are always a `RequestError` (errors.py). The outcomes of transactions are in commit/request_types.py.
 """
 
-from __future__ import annotations
-
 from enum import Enum
 
 import msgspec

@@ -8,8 +8,6 @@ A peer is taken to be in the frame (time_steps.py) that it has last shown. If sy
 and one gives it now, the step was an outage or a pause, through which the peer's time has run on.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from typing import NamedTuple
 

@@ -1,16 +1,11 @@
 """An index of subscribers by key prefix, so that delivering a change does not visit unrelated subscribers."""
 
-from __future__ import annotations
-
 from bisect import bisect_left, bisect_right, insort
 from collections import Counter
 from collections.abc import Hashable
-from typing import Generic, TypeVar
-
-T = TypeVar("T", bound=Hashable)
 
 
-class PrefixIndex(Generic[T]):
+class PrefixIndex[T: Hashable]:
     """A set of (prefix, item) pairs.
 
     A lookup costs one dictionary access for each distinct prefix length, regardless of the number of items. Lookups

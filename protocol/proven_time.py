@@ -9,8 +9,6 @@ it, or this node's clock and those of most members. The proof is advanced by the
 All times here are offsets from the steady time of this node (see clock.py).
 """
 
-from __future__ import annotations
-
 from math import inf
 from typing import NamedTuple
 

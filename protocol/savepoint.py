@@ -10,8 +10,6 @@ its commit, and that change nothing but the replica's own entries. A component t
 its cache in `Component.on_rollback`.
 """
 
-from __future__ import annotations
-
 from .core.rows import Entry, MetaRow
 from .core.turn import Turn
 from .replica.pending_writes import PendingCommit

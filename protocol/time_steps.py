@@ -8,8 +8,6 @@ A *frame* is the sum of all steps that the node has applied in this run. It iden
 set.
 """
 
-from __future__ import annotations
-
 from math import inf
 from typing import Protocol
 

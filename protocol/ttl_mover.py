@@ -9,8 +9,6 @@ A move is a refresh with the timestamp after the entry's own. It undoes no other
 TTL. Credentials are not moved (see lifecycle/lifetimes.py).
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left
 from collections.abc import Iterator
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """Basic types that all modules of `protocol/` share. They contain no protocol logic."""
 
-from __future__ import annotations
-
 from base64 import b32decode, b32encode
 from collections.abc import Iterable
 from functools import lru_cache

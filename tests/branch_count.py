@@ -1,7 +1,5 @@
 """Counts the branches of a function, for a rule in test_style.py."""
 
-from __future__ import annotations
-
 import ast
 
 

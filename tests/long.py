@@ -3,8 +3,6 @@
 Further options go to pytest. Each failure is printed with the command that replays it.
 """
 
-from __future__ import annotations
-
 import argparse
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """Reads the tables of the reference pages."""
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Builds an `Api` for tests that call RPC methods directly, without a frontend."""
 
-from __future__ import annotations
-
 from peernode.admin.method_needs import needs_of
 from peernode.api.api import Api, DaemonState
 from peernode.features.blobs.writes import write_with_blobs

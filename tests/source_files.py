@@ -1,7 +1,5 @@
 """Lists and parses the project's files for the style tests, and reports violations."""
 
-from __future__ import annotations
-
 import ast
 import re
 import subprocess

@@ -4,8 +4,6 @@ The search is syntactic. It follows a clock reading through assignments within o
 dependence on speed such as a short TTL.
 """
 
-from __future__ import annotations
-
 import ast
 import re
 from collections.abc import Iterator, Sequence

@@ -4,8 +4,6 @@ A callback that is assigned later needs a default that does nothing. If the assi
 then off, and nothing fails.
 """
 
-from __future__ import annotations
-
 import ast
 from collections.abc import Iterable, Iterator
 from pathlib import Path

@@ -4,8 +4,6 @@ Every table row must be correct. The tables of messages, fields, close reasons, 
 complete.
 """
 
-from __future__ import annotations
-
 import re
 from hashlib import sha256
 

@@ -35,14 +35,6 @@ def test_the_demo_runs_in_a_fresh_clone(tmp_path, version):
     run(tmp_path / "clone/bin/peernode", "demo", PEERNODE_PYTHON=str(python))
 
 
-@pytest.mark.skipif(not HAS_MICROMAMBA, reason="micromamba is not installed")
-def test_signals_leave_no_lock_held_on_python_3_14(tmp_path):
-    """There, a handler's exception can interrupt a `with` statement after it has acquired a plain lock."""
-    python = install_python(tmp_path / "python", "3.14")
-    run("git", "clone", "-q", ".", tmp_path / "clone")
-    run(tmp_path / "clone/bin/test", "tests/e2e/client/test_interrupted.py", PEERNODE_PYTHON=str(python))
-
-
 def test_the_oldest_dependencies_suffice():
     """The demo and some tests pass with the oldest packages that are allowed, and the oldest SQLite."""
     sqlite = "oldest" if HAS_MICROMAMBA and shutil.which("cc") else "here"

@@ -1,7 +1,5 @@
 """Checks the table in tests/README.md that leads from each feature to its source and its tests."""
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 

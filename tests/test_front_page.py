@@ -1,7 +1,5 @@
 """Checks what a newcomer reads first: the README, the help, the index of the manual and the changelog."""
 
-from __future__ import annotations
-
 import re
 import tomllib
 from pathlib import Path

@@ -4,8 +4,6 @@ The import contracts in pyproject.toml order the layers. These tests cover what 
 `TYPE_CHECKING`, the features of the core, and what a process really loads.
 """
 
-from __future__ import annotations
-
 import ast
 import re
 import subprocess

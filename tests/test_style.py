@@ -4,8 +4,6 @@ Each violation is reported as `file:line: text`. If a rule gets in the way, chan
 it.
 """
 
-from __future__ import annotations
-
 import ast
 import builtins
 import re

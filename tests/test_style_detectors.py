@@ -1,7 +1,5 @@
 """Checks the detectors on which rules in test_style.py rely."""
 
-from __future__ import annotations
-
 import ast
 
 import pytest

@@ -1,13 +1,8 @@
 """Lets tests wait for a condition with a deadline, instead of sleeping for a fixed time."""
 
-from __future__ import annotations
-
 import os
 import time
 from collections.abc import Callable
-from typing import TypeVar
-
-T = TypeVar("T")
 
 DEADLINE_S = 60.0
 """How long a test waits for something that must happen eventually.
@@ -21,7 +16,9 @@ POLL_S, POLL_MAX_S = 0.01, 0.05
 POLL_FRACTION = 1 / 40
 
 
-def wait_until(condition: Callable[[], T], timeout_s: float = DEADLINE_S, what: str = "the condition") -> T:
+def wait_until[T](
+    condition: Callable[[], T], timeout_s: float = DEADLINE_S, what: str = "the condition"
+) -> T:
     """Poll until the condition is true and return its value; fail with `what` otherwise."""
     began_s, commands_s = time.monotonic(), _children_cpu_s()
     while not (value := condition()):

@@ -1,5 +1,5 @@
 # Build from the root of the repository: docker build -f docs/deploy/Dockerfile -t peernode:local .
-FROM python:3.13-slim AS build
+FROM python:3.15-slim AS build
 WORKDIR /src
 COPY bin/requirements.txt ./
 RUN python -m venv /opt/peernode \
@@ -9,7 +9,7 @@ COPY protocol protocol
 COPY peernode peernode
 RUN /opt/peernode/bin/pip install --no-cache-dir --no-deps .
 
-FROM python:3.13-slim
+FROM python:3.15-slim
 # A new named volume inherits the owner of the directory that it is mounted on.
 RUN groupadd --gid 10001 peernode \
     && useradd --no-log-init --uid 10001 --gid 10001 --home-dir /var/lib/peernode peernode \

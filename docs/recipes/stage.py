@@ -13,9 +13,6 @@ import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
-from typing import TypeVar
-
-T = TypeVar("T")
 
 PEERNODE = str(Path(__file__).resolve().parents[2] / "bin" / "peernode")
 PATIENCE_S = 60.0
@@ -118,7 +115,7 @@ def reserve_port() -> int:
     return port
 
 
-def until(holds: Callable[[], T], claim: str) -> T:
+def until[T](holds: Callable[[], T], claim: str) -> T:
     """Wait until the condition returns a true value, and return that value. The demo fails on a timeout."""
     until_s = time.monotonic() + PATIENCE_S
     while not (found := holds()):

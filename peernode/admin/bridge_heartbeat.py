@@ -4,8 +4,6 @@ A heartbeat is kept in memory for as long as its connection is open. It does not
 arrives when the disk is full, and an idle bridge causes no writes.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Annotated
 

@@ -1,7 +1,5 @@
 """The methods `cut.open` and `cut.read`, which list keyspaces with voters as of one moment."""
 
-from __future__ import annotations
-
 from functools import partial
 from typing import Annotated, TypedDict
 

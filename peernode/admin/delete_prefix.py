@@ -1,7 +1,5 @@
 """Makes `kv.delete_prefix` find all committed keys of a keyspace with voters, although it lists the local replica."""
 
-from __future__ import annotations
-
 import trio
 
 from peernode.protocol.commit.request_types import ReadSnapshot

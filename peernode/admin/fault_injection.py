@@ -3,8 +3,6 @@
 The method exists only if fault injection is enabled (see `runtime/fault_injection.py`).
 """
 
-from __future__ import annotations
-
 import msgspec
 
 from peernode.protocol.errors import RequestError

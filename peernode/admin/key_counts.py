@@ -1,7 +1,5 @@
 """Counts the keys of users from the totals that each store maintains, without reading any key."""
 
-from __future__ import annotations
-
 import re
 
 from peernode.protocol.core.completeness import Completeness

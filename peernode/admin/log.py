@@ -1,7 +1,5 @@
 """`node.log`: read recent log lines from the daemon's memory, regardless of where stderr is sent."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from itertools import islice
 

@@ -6,8 +6,6 @@ which is not a real state change. During the first `FIRST_SYNC_S` seconds, a res
 the changes that the daemon observes. The remaining differences are sent afterwards.
 """
 
-from __future__ import annotations
-
 import time
 from collections import Counter
 from typing import TypedDict

@@ -5,8 +5,6 @@ unused cluster is discarded at daemon startup (see `daemon/bootstrap.py`), so su
 cluster key passed to `revoke` is not stored.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Callable
 from functools import partial
@@ -429,7 +427,7 @@ def load_cluster_key(api: Api, pem: bytes | None) -> NodeKey | RequestError:
         return RequestError("not_allowed", text, hint)
     except DataDirError as error:
         return RequestError("not_allowed", str(error))
-    except (ValueError, TypeError, UnsupportedAlgorithm):
+    except ValueError, TypeError, UnsupportedAlgorithm:
         return RequestError(
             "not_allowed", "invalid cluster key: it must be an Ed25519 key in PEM format, without a password"
         )

@@ -1,7 +1,5 @@
 """The permissions that each RPC method needs. A method that is not listed here is refused to all users."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import partial
 from typing import Any

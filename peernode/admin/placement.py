@@ -1,7 +1,5 @@
 """The methods that apply only to sharded keyspaces: `keyspace.locate` and `keyspace.rebalance`."""
 
-from __future__ import annotations
-
 from peernode.protocol.errors import Outcome, RequestError
 from peernode.protocol.features.sharding.placement.planner import Rebalance
 from peernode.protocol.features.sharding.replicas.supervisor import placement_of

@@ -4,8 +4,6 @@
 initial sync when no peer is left to sync from.
 """
 
-from __future__ import annotations
-
 from functools import partial
 from typing import Annotated, NotRequired, TypedDict
 

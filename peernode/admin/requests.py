@@ -3,8 +3,6 @@
 A request ends when its client disconnects. features/events/requests.py runs its batches, and serves its responders.
 """
 
-from __future__ import annotations
-
 from functools import partial
 
 from peernode.protocol.errors import Outcome, RequestError

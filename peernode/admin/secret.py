@@ -1,7 +1,5 @@
 """The method `secret.retire`, which stops a cluster secret from admitting new nodes."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import suppress
 from typing import TypedDict, cast

@@ -1,7 +1,5 @@
 """`api.info`, `node.status` and `node.health`: a node's capabilities, current state and problems."""
 
-from __future__ import annotations
-
 from collections import Counter
 
 from peernode.protocol.membership.table import MemberState

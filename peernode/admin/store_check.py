@@ -4,8 +4,6 @@
 corrupt data.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import NamedTuple, TypedDict
 

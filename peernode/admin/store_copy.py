@@ -3,8 +3,6 @@
 The response only names files. The caller reads them, and the node's keys, with its own permissions.
 """
 
-from __future__ import annotations
-
 import shutil
 import sqlite3
 from functools import partial

@@ -1,7 +1,5 @@
 """`node.tags`: read or change the key-value labels that this node advertises to all members."""
 
-from __future__ import annotations
-
 from typing import TypedDict
 from unicodedata import normalize
 

@@ -1,7 +1,5 @@
 """Methods that create, list and revoke tickets, the credentials with which nodes and clients join."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from hashlib import sha256
 from typing import NotRequired, TypedDict

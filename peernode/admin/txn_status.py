@@ -1,7 +1,5 @@
 """The methods `txn.status` and `txn.list`, which ask all members for their state of transactions."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 from peernode.protocol.clock import timestamp_ms

@@ -1,11 +1,9 @@
 """The `Api` object, through which RPC methods access the running node and their shared state."""
 
-from __future__ import annotations
-
 import os
 from base64 import urlsafe_b64encode
 from collections.abc import Callable, Sequence
-from typing import Generic, TypeVar, cast
+from typing import cast
 
 import msgspec
 
@@ -27,7 +25,6 @@ from .metrics import NodeMetrics, RedisCounts
 from .rpc_types import GetResponse, Needs
 
 Write = Put | PutMany | Resolve | Touch | Transact
-T = TypeVar("T")
 
 
 class DaemonState:
@@ -123,7 +120,7 @@ class Api:
         return self._cached_token[1]
 
 
-class FeatureState(Generic[T]):
+class FeatureState[T]:
     """Declares state that belongs to one feature and exists once per daemon, similar to trio's RunVar.
 
     A feature defines this as a constant in its own module, so `Api` does not depend on the feature.

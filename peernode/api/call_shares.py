@@ -8,8 +8,6 @@ not know about users, so this module refuses a logged-in user when a pool is fou
 reserved for users who hold very little of that pool.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 from weakref import WeakValueDictionary

@@ -1,16 +1,11 @@
 """Lets a trio task await a function that reports its result through a callback."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
-from typing import TypeVar
 
 import trio
 
-T = TypeVar("T")
 
-
-async def result_of(start: Callable[[Callable[[T], None]], None]) -> T:
+async def result_of[T](start: Callable[[Callable[[T], None]], None]) -> T:
     """Call a function that takes a callback, and return what it passes to the callback."""
     results: list[T] = []
     done = trio.Event()

@@ -1,7 +1,5 @@
 """Converts node ids, keyspace ids and entry versions into the text that clients see."""
 
-from __future__ import annotations
-
 from peernode.protocol.commit.request_handlers import format_txn_version
 from peernode.protocol.core.rows import Entry
 from peernode.protocol.keyspaces.definitions import id_text

@@ -4,8 +4,6 @@ A user who may not read all keys sees a finding only if it is declared public, w
 contain a key. Otherwise that user sees a summary. See access/redaction.py.
 """
 
-from __future__ import annotations
-
 from ..responses import NodeFinding
 
 CORRUPT_ENTRIES = "entries are corrupt on disk"

@@ -3,8 +3,6 @@
 A voter is lost if it is no longer a member, or no longer has the database with which it became a voter.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import NamedTuple
 

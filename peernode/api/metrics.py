@@ -3,8 +3,6 @@
 `NodeMetrics` is created only if the HTTP frontend is enabled, so other nodes pay nothing for it.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left
 from collections import Counter, defaultdict
 from time import perf_counter

@@ -5,8 +5,6 @@ Where there is no sign of NAT, every address counts as reachable: a broken link 
 the other ports of their machines.
 """
 
-from __future__ import annotations
-
 from peernode.protocol.membership.aliases import host_of, is_private
 from peernode.protocol.types import NodeId
 

@@ -1,7 +1,5 @@
 """The request for a diagnostic report. Access control reads it, and admin/diagnostics/ answers it."""
 
-from __future__ import annotations
-
 from typing import Annotated
 
 import msgspec

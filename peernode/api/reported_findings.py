@@ -4,8 +4,6 @@ The report `figures` has only the texts of a node's findings, in `reasons`. The 
 each, in `reason_kinds`. Any user may see those, so a kind must never contain a key.
 """
 
-from __future__ import annotations
-
 from ..responses import FindingKind, NodeFinding
 
 

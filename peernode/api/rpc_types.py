@@ -1,7 +1,5 @@
 """Types shared by all RPC methods: the base class of their parameters, and the response callback."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from typing import Annotated, Literal, Protocol, TypedDict, TypeVar
 

@@ -5,8 +5,6 @@ client may have seen so far. A request that passes the token as `after`, to any 
 all of those writes. A watch token is accepted too.
 """
 
-from __future__ import annotations
-
 from base64 import urlsafe_b64decode, urlsafe_b64encode
 from collections.abc import Callable, Sequence
 from functools import partial
@@ -126,7 +124,7 @@ def decode_session_token(token: str) -> SessionHeads | RequestError:
         except msgspec.ValidationError:
             heads = watch_token_vector(text)
         heads = expand_heads(heads) if PACKED_PREFIX in text else heads
-    except (msgspec.MsgspecError, ValueError):
+    except msgspec.MsgspecError, ValueError:
         return INVALID_TOKEN
     root = [head for head in heads if len(head[0]) == NODE_ID_BYTES]
     shards = [head for head in heads if len(head[0]) in SCOPED_WRITER_BYTES] if len(root) < len(heads) else []

@@ -1,7 +1,5 @@
 """Staleness reporting and bounded-staleness reads for keyspaces with a primary (a single writer)."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 import msgspec
@@ -56,7 +54,7 @@ def lag_within(api: Api, keyspace: str, max_lag_ms: int) -> LagFields | None:
     return lag if lag_ms is not None and lag_ms <= max_lag_ms else None
 
 
-def get_fresh(
+def get_fresh[T](
     api: Api,
     keyspace: str,
     key: bytes,

@@ -5,8 +5,6 @@ and counted. When the client reads again, it receives a `lagged` notification wi
 the gap.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from typing import Any, Protocol

@@ -3,8 +3,6 @@
 A write whose values refer to blobs goes through `DaemonState.write_with_blobs` instead.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 from peernode.protocol.core.blob_format import BlobRef, reference_in

@@ -1,7 +1,5 @@
 """Renews the lease of a lock in a background task while an `async with` block runs."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 

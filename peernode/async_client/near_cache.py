@@ -1,7 +1,5 @@
 """The async read path of the near cache (client-side cache). `client/near_cache.py` has the caching rules."""
 
-from __future__ import annotations
-
 import anyio
 
 from ..client.answers import Item
@@ -46,7 +44,7 @@ async def get_cached(channel: AsyncChannel, near: NearCache, key: Bytes, keyspac
             near.backoff_until_s = boot_time_s() + channel.timeout_s
         except Closed:
             raise
-        except (NoDaemon, TimedOut):
+        except NoDaemon, TimedOut:
             pass
     return near.serve_stale(stale, now_s)
 

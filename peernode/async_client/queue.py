@@ -1,7 +1,5 @@
 """The async variant of the job queue in `client/jobs/`."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable
 

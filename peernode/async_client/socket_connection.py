@@ -5,8 +5,6 @@ follower when its response has arrived (the leader/followers pattern). The leade
 because a daemon stops reading from a client that leaves its responses unread.
 """
 
-from __future__ import annotations
-
 import socket as sockets
 from collections import OrderedDict, deque
 from collections.abc import Callable

@@ -3,8 +3,6 @@
 If a task fails, the block is cancelled and raises that task's exception.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Callable, Coroutine
 from contextlib import asynccontextmanager

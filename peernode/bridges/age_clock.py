@@ -3,8 +3,6 @@
 No change of the machine's wall clock can empty a history, or stop its versions from expiring.
 """
 
-from __future__ import annotations
-
 import json
 import math
 import os

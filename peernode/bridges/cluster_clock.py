@@ -1,7 +1,5 @@
 """Cluster time for bridges and commands, whose own machine may have booted with a wrong clock."""
 
-from __future__ import annotations
-
 import math
 import time
 

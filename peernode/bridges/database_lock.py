@@ -6,8 +6,6 @@ nothing there, and locks a file in its directory in the peernode home. Both stay
 abstract namespace of unix(7).
 """
 
-from __future__ import annotations
-
 import fcntl
 import os
 import re
@@ -111,6 +109,6 @@ def _is_locked(lock: Path) -> bool:
     with suppress(OSError), lock.open("rb") as file:
         try:
             os.lockf(file.fileno(), os.F_TEST, 0)
-        except (BlockingIOError, PermissionError):
+        except BlockingIOError, PermissionError:
             return True
     return False

@@ -4,8 +4,6 @@ The source is /proc/PID/mountinfo, which proc(5) describes. Processes of an encl
 not visible.
 """
 
-from __future__ import annotations
-
 import os
 import re
 import time

@@ -1,7 +1,5 @@
 """Tells whether a file's timestamps would show another write."""
 
-from __future__ import annotations
-
 import time
 
 SETTLE_NS = 20_000_000

@@ -20,8 +20,6 @@ even if another bridge has raised it.
 assumes the latest possible horizon for a send that was interrupted, and for a version whose key was created again.
 """
 
-from __future__ import annotations
-
 import os
 import re
 from collections.abc import Collection, Iterable, Mapping

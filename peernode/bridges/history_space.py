@@ -1,7 +1,5 @@
 """Disk space limits and other rules for the old versions that `files` and `sql keep` retain for recovery."""
 
-from __future__ import annotations
-
 import errno
 
 from ..limits import FILE_HISTORY_BYTES_MIN, FILE_HISTORY_FREE_BYTES

@@ -1,7 +1,5 @@
 """Waits for the events of inotify(7) in a background thread, for the commands that watch files."""
 
-from __future__ import annotations
-
 import os
 import select
 import threading

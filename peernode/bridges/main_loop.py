@@ -4,8 +4,6 @@ A report is an ephemeral key in the keyspace `bridges` that exists while its bri
 therefore list all running bridges.
 """
 
-from __future__ import annotations
-
 import fcntl
 import json
 import math
@@ -131,8 +129,7 @@ class Bridge:
         self.clock = ClusterClock(node)
         self._path = path and path.absolute()
         self._signal: int | None = None
-        # Unlocked means "wake up". A signal handler may release a lock, but may not set an Event. SimpleQueue.get can
-        # block for ever on CPython 3.11 if its timeout expires before it starts to wait.
+        # Unlocked means "wake up". A signal handler may release a lock, but may not set an Event.
         self._wakeup = threading.Lock()
         self._wakeup.acquire()
         self._state = self._activity = ""
@@ -473,7 +470,7 @@ def exclusive_lock(lock: Path, location: str) -> Iterator[None]:
     with lock.open("a") as file:
         try:
             fcntl.lockf(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
-        except (BlockingIOError, PermissionError):
+        except BlockingIOError, PermissionError:
             raise already_replicating_error(location) from None
         yield
 

@@ -5,8 +5,6 @@ the command can tell that a version has a successor from another machine, or tha
 replaced a log. Until they are gone, the leaf counts them as unsent.
 """
 
-from __future__ import annotations
-
 import re
 import time
 from collections.abc import Callable, Iterable

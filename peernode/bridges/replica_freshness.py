@@ -1,11 +1,9 @@
 """Checks whether the local daemon's replica is current enough to represent the whole cluster."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, contextmanager
-from typing import Any, TypeVar
+from typing import Any
 
 from ..client import Client, NotAllowed, PeernodeError
 from ..responses import NO_MEMBER, LeafStatus, SyncPeer, SyncStatus
@@ -16,8 +14,6 @@ SILENT_MEMBER_S = 5.0
 """The extra time allowed for `sync.status`, because a leaf's daemon first waits for the member that it links to."""
 POLL_S = 0.05
 CATCHING_UP = "this node is still catching up with the cluster"
-
-T = TypeVar("T")
 
 
 def staleness_reasons(node: Client) -> list[str]:
@@ -54,7 +50,7 @@ def using_timeout(node: Client, timeout_s: float) -> Iterator[None]:
         node.timeout_s = usual_s
 
 
-def _await_none(find_obstacles: Callable[[], T]) -> T:
+def _await_none[T](find_obstacles: Callable[[], T]) -> T:
     """Call `find_obstacles` until its result is false or `CATCH_UP_S` has passed, and return the last result."""
     until_s = time.monotonic() + CATCH_UP_S
     while (obstacles := find_obstacles()) and time.monotonic() <= until_s:

@@ -4,8 +4,6 @@ Every member receives each stored report, so a short burst of work should cost o
 is never held back, because the dashboard and older status commands compare the stored reports.
 """
 
-from __future__ import annotations
-
 import math
 
 from ..bridge_reports import Report

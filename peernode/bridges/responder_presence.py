@@ -1,7 +1,5 @@
 """Registers a running `peernode reply` with the daemon, so that `health` shows when it is gone."""
 
-from __future__ import annotations
-
 import os
 import signal
 import sys

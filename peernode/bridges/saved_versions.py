@@ -4,8 +4,6 @@ A bridge that finds an old version in its keyspace concludes that the daemon has
 again. Saved content therefore returns only as a new version, which bridges of all releases see as an ordinary edit.
 """
 
-from __future__ import annotations
-
 import os
 from typing import NamedTuple
 

@@ -6,8 +6,6 @@ redefined. Only these therefore count: `SQLITE_CORRUPT`, a finding about the b-t
 a row that is missing from an index whose entries depend on no function or collation.
 """
 
-from __future__ import annotations
-
 import sqlite3
 import time
 from collections.abc import Callable, Container

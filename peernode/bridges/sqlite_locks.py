@@ -3,8 +3,6 @@
 The bytes are those of sqlite.org/fileformat2.html, 1.4, and sqlite.org/walformat.html, 2.3.
 """
 
-from __future__ import annotations
-
 import fcntl
 import os
 import struct

@@ -5,8 +5,6 @@ All connections must use POSIX locks. In WAL mode, they must also use the -wal a
 checkpoints would undo those of the other.
 """
 
-from __future__ import annotations
-
 import os
 import pwd
 import stat

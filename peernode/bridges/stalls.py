@@ -1,7 +1,5 @@
 """Reports a `files` or `sql` command that makes no progress, so that it cannot appear busy for ever."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection
 
 from ..bridge_reports import Report

@@ -4,8 +4,6 @@
 admin/claims/bridges.py for the daemon's side.
 """
 
-from __future__ import annotations
-
 import math
 import time
 from collections.abc import Callable, Iterator

@@ -1,7 +1,5 @@
 """Receives the requests of `files status` and `sql status` in a bridge, whose main loop answers them."""
 
-from __future__ import annotations
-
 import json
 import threading
 from collections import deque

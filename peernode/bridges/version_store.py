@@ -2,8 +2,6 @@
 siblings.
 """
 
-from __future__ import annotations
-
 import os
 import shlex
 from collections.abc import Callable, Iterable, Iterator

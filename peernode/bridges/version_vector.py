@@ -11,8 +11,6 @@ It is stored as one more element of the version's `past`. A stored vector may ha
 so it begins with the id of the change that it describes.
 """
 
-from __future__ import annotations
-
 import struct
 from collections.abc import Iterable, Mapping
 from typing import NamedTuple

@@ -5,8 +5,6 @@ a version that is sent again after a crash or a restore is recognized as old and
 explicit version (a tombstone): a key that is merely missing from the keyspace never destroys local data.
 """
 
-from __future__ import annotations
-
 import struct
 from collections.abc import Iterable, Mapping
 from typing import Any, NamedTuple
@@ -180,7 +178,7 @@ def unpack_version(value: bytes) -> ItemVersion | None:
     try:
         change, past, at_ms, node, body = msgpack.unpackb(value, use_list=False)
         version = ItemVersion(change, tuple(past), at_ms, node, body)
-    except (ValueError, TypeError):
+    except ValueError, TypeError:
         return None
     are_ids = all(isinstance(change, bytes) for change in (version.change, *version.past))
     if not (are_ids and isinstance(at_ms, int) and isinstance(node, str)):

@@ -1,7 +1,5 @@
 """A channel of kombu, whose queues are job queues. Broadcasts and their replies are events, which touch no disk."""
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """Stores the results of Celery's tasks in a last-write-wins keyspace, where they expire."""
 
-from __future__ import annotations
-
 from functools import partial
 from typing import Any
 

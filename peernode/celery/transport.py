@@ -1,7 +1,5 @@
 """The transport of kombu, the messaging library of Celery. It waits for messages without polling."""
 
-from __future__ import annotations
-
 import os
 import select
 from contextlib import suppress

@@ -4,8 +4,6 @@ An alias works like the command itself, and is mentioned only in that command's 
 obvious is rejected, and the error message suggests what to type instead.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 
 ALIASES: dict[str, dict[str, str]] = {

@@ -3,8 +3,6 @@
 Functions with the parameters (context, parameter, value) are click callbacks.
 """
 
-from __future__ import annotations
-
 import os
 import re
 from typing import Any

@@ -1,11 +1,10 @@
 """Copies keys that name blobs to and from JSON Lines, one chunk at a time. formats/jsonl.py describes the lines."""
 
-from __future__ import annotations
-
 import marshal
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import ExitStack, closing
 from typing import IO, Protocol
+lazy from tempfile import TemporaryFile
 
 from ..client import Client, Conflict, Item, NewItem, PeernodeError
 from ..client.blobs import STALL_S, BlobRef, Blobs, Upload, split_value
@@ -56,8 +55,6 @@ class KeyspaceSaver:
     def add(self, item: Item | CollectionPart | BlobKey, read_ms: float | None = None) -> None:
         """Write an item that was read at `read_ms`, or keep it for `finish` if it names blobs."""
         if isinstance(item, BlobKey):
-            from tempfile import TemporaryFile  # slow to import, and rarely needed
-
             self._spool = self._spool or TemporaryFile()  # noqa: SIM115 - `close` closes it
             marshal.dump((tuple(item), read_ms), self._spool)
             self._deferred_count += 1

@@ -1,7 +1,5 @@
 """Waits until reads through a node see all that the reachable members hold, before a backup or an export."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Sequence
 

@@ -1,7 +1,5 @@
 """Reads and writes hashes, sets and sorted sets that are too large for one value, a part at a time."""
 
-from __future__ import annotations
-
 import sqlite3
 import time
 from collections.abc import Callable, Generator, Iterable, Iterator
@@ -95,7 +93,7 @@ def read_parts(
     with CollectionSpool(key) as snapshot:
         try:
             snapshot.read(lambda params: node.call("kv.members", **params), keyspace)
-        except (NotFound, Conflict):
+        except NotFound, Conflict:
             return False
         except PeernodeError as error:
             if error.code != "internal":

@@ -3,8 +3,6 @@
 Names that would need shell quoting are omitted. No names are offered if the daemon does not respond promptly.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 from itertools import islice
 from shlex import quote

@@ -1,7 +1,5 @@
 """Confirmations of a change of access: by the operator before it, and by the other members within `--timeout`."""
 
-from __future__ import annotations
-
 import sys
 from contextlib import suppress
 from typing import Any

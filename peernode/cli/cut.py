@@ -4,8 +4,6 @@ The daemon returns the pages of such a *cut* in no order, and has to remember th
 pages are therefore read at once into a temporary database, from which the command then takes the keys in order.
 """
 
-from __future__ import annotations
-
 import sqlite3
 import time
 from collections.abc import Iterator, Sequence
@@ -114,5 +112,5 @@ class Cut:
             return [
                 each["name"] for each in keyspaces if each["voters"] and each["name"] not in ("locks", *skip)
             ]
-        except (NotAllowed, NotFound):
+        except NotAllowed, NotFound:
             return []

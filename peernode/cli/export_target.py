@@ -1,7 +1,5 @@
 """Opens the target of `kv export`, and marks it if the export fails, so that it cannot pass as whole."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, nullcontext, suppress

@@ -4,8 +4,6 @@ They may appear before or after the command name. An option before the name beco
 (click's `default_map`), so the last occurrence wins.
 """
 
-from __future__ import annotations
-
 import functools
 import math
 import os
@@ -15,10 +13,11 @@ import time
 from collections.abc import Callable, Iterator, Mapping
 from pathlib import Path
 from shlex import quote
-from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 
 import click
 from click.core import ParameterSource
+lazy from click.shell_completion import CompletionItem
 
 from ..client import Client, find_socket
 from ..client.connect import connect_with_retry
@@ -35,7 +34,6 @@ from .option_help import GlobalOption, in_sections, write_options
 from .output import FORMATS, Output, format_age
 from .waiting import WaitReporter
 
-T = TypeVar("T")
 DEFAULT_TIMEOUT_S = 5.0
 """The response timeout when --timeout is not given."""
 FIRST_START_WAIT_S = 10.0
@@ -50,15 +48,7 @@ SEEMINGLY_REPEATABLE = (
 NEGATIVE_NUMBER = re.compile(r"-\d+(\.\d+)?")
 
 
-if TYPE_CHECKING:
-    from click.shell_completion import CompletionItem
-
-    NumberType = click.ParamType[int]
-else:
-    NumberType = click.ParamType  # not generic before click 8.4
-
-
-class Duration(NumberType):
+class Duration(click.ParamType[int]):
     """The click type for a duration such as `250ms`, `5s`, `1h30m` or `90`. Converts to milliseconds."""
 
     name = "duration"
@@ -100,7 +90,7 @@ def read_time(context: Context, option: str, text: str, now_ms: int) -> int:
     return at_ms
 
 
-class Size(NumberType):
+class Size(click.ParamType[int]):
     """The click type for a size such as `500MB` or `1.5GiB`, in bytes. As in coreutils, `M` means `MiB`."""
 
     name = "size"
@@ -180,7 +170,7 @@ class Context(NamedTuple):
                     )
         return socket
 
-    def stream(self, receive: Callable[[float | None], T | None]) -> Iterator[T]:
+    def stream[T](self, receive: Callable[[float | None], T | None]) -> Iterator[T]:
         """Call `receive` repeatedly with the remaining time, and yield each result that is not None.
 
         Raises TimedOut when --timeout expires. Without that option, the stream is endless.
@@ -276,8 +266,6 @@ class InheritingCommand(click.Command):
 
     def shell_complete(self, context: click.Context, incomplete: str) -> list[CompletionItem[str]]:
         """Also complete the global options, once the user has typed a leading `-`."""
-        from click.shell_completion import CompletionItem
-
         completions = super().shell_complete(context, incomplete)
         if incomplete.startswith("-"):
             names = [

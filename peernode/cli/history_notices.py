@@ -1,7 +1,5 @@
 """Makes a person's writes keep the values that they replace, and says what was not kept."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Mapping
 

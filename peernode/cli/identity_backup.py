@@ -7,8 +7,6 @@ The archive is not encrypted, so it gets mode 0600 wherever it is written. The a
 of `store.copy`. If rows or blobs are damaged, the command names them and exits with 1.
 """
 
-from __future__ import annotations
-
 import os
 import shutil
 import sqlite3

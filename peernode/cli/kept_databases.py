@@ -1,7 +1,5 @@
 """Lets `backup` and `restore` treat the keys of a `sql keep` database as a unit."""
 
-from __future__ import annotations
-
 import sqlite3
 from collections.abc import Iterator
 from contextlib import closing

@@ -1,7 +1,5 @@
 """Reads the list of leaves, which a member returns in pages, and the problems of the members."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from functools import partial
 from typing import NamedTuple

@@ -3,10 +3,8 @@
 Stdout, the output of a child process, and the error with which a command exits get no timestamp.
 """
 
-from __future__ import annotations
-
 import time
-from dataclasses import asdict, dataclass
+from dataclasses import dataclass
 
 from ..text.point_in_time import format_time
 from ..text.progress import ProgressBar
@@ -32,5 +30,6 @@ def timestamped(text: str) -> str:
 
 def with_timestamps(context: Context, bar: ProgressBar | None = None) -> Context:
     """Return a context whose messages have timestamps. A note that is printed later keeps its original time."""
-    output = context.waits.output = TimestampedOutput(**asdict(context.output) | {"bar": bar})
+    plain = context.output
+    output = context.waits.output = TimestampedOutput(plain.form, plain.quiet, plain.is_default, bar)
     return context._replace(output=output, note=lambda text: context.note(timestamped(text)))

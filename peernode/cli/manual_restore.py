@@ -1,7 +1,5 @@
 """Restores the keys of a `manual` keyspace for which a plain write is not enough: files, rows and conflicts."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Iterator
 from itertools import islice
 

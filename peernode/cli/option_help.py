@@ -3,8 +3,6 @@
 Defaults and environment variables come from the option's declaration, so a help text must not repeat them.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 
 import click

@@ -4,8 +4,6 @@ In JSON, a value that is valid UTF-8 is a string; any other is in base64, under 
 always escapes control characters, whatever their source. Pipes and JSON preserve every byte.
 """
 
-from __future__ import annotations
-
 import json
 import re
 import sys

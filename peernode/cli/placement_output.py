@@ -1,7 +1,5 @@
 """Formats the placement of a sharded keyspace for the `keyspace` commands."""
 
-from __future__ import annotations
-
 from shlex import quote
 
 from ..responses import KeyspacePlacement

@@ -1,23 +1,18 @@
 """A polling loop for commands that query the daemon repeatedly and must survive its restart."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable, Iterator
-from typing import TypeVar
 
 from ..client import Client
 from ..client.errors import NoDaemon, PeernodeError, TimedOut
 from ..system.service_manager import Stage, report_stage
 from .global_options import Context
 
-T = TypeVar("T")
-
 POLL_TIMEOUT_S = 1.5
 """How long each poll after the first waits for an unresponsive member."""
 
 
-def poll(context: Context, query: Callable[[Client], T], interval_s: Callable[[T], float]) -> Iterator[T]:
+def poll[T](context: Context, query: Callable[[Client], T], interval_s: Callable[[T], float]) -> Iterator[T]:
     """Run `query` repeatedly and yield each response, reconnecting if the daemon restarts.
 
     `interval_s(response)` returns the delay before the next query. Raises PeernodeError if the first query fails or

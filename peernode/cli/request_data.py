@@ -4,8 +4,6 @@ A shell that reads its script from standard input shares that input with the scr
 such as `ssh` or `apt-get`, would swallow the rest of the script, and the shell would still exit with 0.
 """
 
-from __future__ import annotations
-
 import os
 import re
 import select

@@ -1,7 +1,5 @@
 """Selects the lines of a backup that `restore --keyspace` and `--prefix` ask for."""
 
-from __future__ import annotations
-
 import posixpath
 from collections.abc import Iterator
 from os import fsencode

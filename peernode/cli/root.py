@@ -4,8 +4,6 @@ Results go to stdout, everything else to stderr. With JSON, stdout has one docum
 stderr. `run` is the only place where an error becomes an exit code.
 """
 
-from __future__ import annotations
-
 import faulthandler
 import gc
 import os
@@ -196,7 +194,7 @@ def run(arguments: list[str]) -> int:
         print_error(output, "invalid", message_of(error), hint_for(error))
         report_stage(Stage.FAILED, message_of(error))
         return exit_code_for_unit(arguments, error.exit_code) if is_about_a_file(error) else error.exit_code
-    except (KeyboardInterrupt, click.Abort):
+    except KeyboardInterrupt, click.Abort:
         return 130
     except SystemExit:  # click exits on a broken pipe, as with `| head`
         return 0

@@ -1,7 +1,5 @@
 """The health checks of `register`: probes of a URL or a command, and the state that follows from their results."""
 
-from __future__ import annotations
-
 import math
 import os
 import select

@@ -1,7 +1,5 @@
 """Decides which messages `members watch --problems` sends, and repeats those that could not be delivered."""
 
-from __future__ import annotations
-
 import re
 import socket
 import time

@@ -5,8 +5,6 @@ directory or program may still appear, for example later in the boot. The units 
 restart after code 2, so a service exits with `EXIT_RETRY` instead.
 """
 
-from __future__ import annotations
-
 import signal
 import time
 from itertools import takewhile

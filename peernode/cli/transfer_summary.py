@@ -1,7 +1,5 @@
 """The summary that import, export, backup and restore print at the end: how much was transferred or skipped."""
 
-from __future__ import annotations
-
 import time
 from collections import Counter
 from collections.abc import Iterable, Iterator

@@ -1,7 +1,5 @@
 """Installs and removes the unit that `peernode service` has made, and starts and stops it with systemctl."""
 
-from __future__ import annotations
-
 import os
 import re
 import shlex

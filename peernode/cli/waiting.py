@@ -4,8 +4,6 @@ Every slow request is reported without help from its command. The method tells w
 the daemon's health report, fetched on a second connection, names the members or the disk that may be the cause.
 """
 
-from __future__ import annotations
-
 import sys
 import time
 from collections.abc import Iterator

@@ -7,7 +7,7 @@ daemon may send additional fields. Times are in milliseconds. Fields ending in `
 
 import json
 from collections.abc import Callable, Iterable
-from typing import TYPE_CHECKING, Any, Literal, NamedTuple, TypeVar
+from typing import Any, Literal, NamedTuple
 
 
 class Erasure(NamedTuple):
@@ -91,18 +91,10 @@ class Event(NamedTuple):
     """Set when the event is a request that this subscription has to answer: pass the event to `reply`."""
 
 
-if TYPE_CHECKING:
-    import typing_extensions  # `typing` has defaults only since Python 3.13
-
-    Value = typing_extensions.TypeVar("Value", default=bytes)
-else:
-    Value = TypeVar("Value")
-"""The type of a mirror's values: bytes, or what its `decode` returns."""
-
-Decode = Callable[[bytes], Value]
+type Decode[Value] = Callable[[bytes], Value]
 """Converts the values of `follow`, as `json.loads` does."""
 
-OnChange = Callable[[bytes, Value | None], object]
+type OnChange[Value] = Callable[[bytes, Value | None], object]
 """The callback of `follow`. It gets a key and its new value, or None if the key is gone."""
 
 

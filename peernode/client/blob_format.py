@@ -3,11 +3,11 @@
 Clients must not import the core, so a test checks that the two modules agree.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 from struct import Struct
 from typing import NamedTuple
+
+lazy from blake3 import blake3
 
 from .limits import CHUNK_BYTES_MAX
 
@@ -48,8 +48,6 @@ def split_value(value: bytes) -> tuple[BlobRef | None, bytes]:
 
 
 def chunk_of(data: bytes | bytearray | memoryview) -> Chunk:
-    from blake3 import blake3  # imported late, to keep the start of every command fast
-
     return Chunk(blake3(data).digest(), len(data))
 
 

@@ -12,8 +12,6 @@ Requests are pipelined on the client's connection, so only a few chunks are in m
 may open the daemon's chunk files reads and verifies them itself, which costs far less than the socket.
 """
 
-from __future__ import annotations
-
 import os
 import time
 from collections import deque
@@ -140,7 +138,7 @@ class Blobs:
         """Return the chunk list of a blob, waiting for the daemon to fetch it if necessary."""
         return unpack_chunk_list(self._list(ref)["chunks"])
 
-    def read(self, ref: BlobRef, chunks: Iterable[Chunk] | None = None) -> Generator[bytes, None, None]:
+    def read(self, ref: BlobRef, chunks: Iterable[Chunk] | None = None) -> Generator[bytes]:
         """Yield the verified content of a blob's chunks, or only of the given ones.
 
         The read follows a transfer that is still in progress. Close the generator if you do not exhaust it.

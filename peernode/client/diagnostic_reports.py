@@ -3,8 +3,6 @@
 The daemon's side is in `admin/diagnostics/report_responder.py`.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Sequence
 from contextlib import suppress

@@ -5,8 +5,6 @@ application thread through plain locks only. An exception from a signal handler 
 `Thread.start` halfway, and the lease would then be renewed forever.
 """
 
-from __future__ import annotations
-
 import threading
 from _thread import start_new_thread
 from collections.abc import Callable, Iterator

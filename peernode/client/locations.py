@@ -8,7 +8,6 @@ from urllib.parse import unquote, urlsplit
 
 from ..system.boot_clock import monotonic_s
 from .blocking import Client
-from .calls.requests import T
 from .connect import connect_sync
 from .errors import PeernodeError
 from .transport.reconnect import RECONNECT_INTERVAL_S
@@ -40,7 +39,7 @@ def shared_client(node: str, near: int | None) -> Client:
     return connect_sync(node=node or None, lazy=True, near=near)
 
 
-def patiently(call: Callable[[], T]) -> T:
+def patiently[T](call: Callable[[], T]) -> T:
     """Make a call that may safely be repeated, and repeat it during a short outage."""
     deadline_s = monotonic_s() + OUTAGE_WAIT_S
     while True:

@@ -1,7 +1,5 @@
 """Lets the threads of one process follow thousands of keyspaces over a few connections. Not a public interface."""
 
-from __future__ import annotations
-
 import math
 import threading
 from collections.abc import Callable

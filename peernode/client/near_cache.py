@@ -41,7 +41,7 @@ def cache_key(key: Bytes, keyspace: str | None) -> NamedKey | None:
     try:
         named_key = DEFAULT_KEYSPACE if keyspace is None else keyspace, to_bytes(key)
         hash(named_key)
-    except (TypeError, UnicodeEncodeError):
+    except TypeError, UnicodeEncodeError:
         return None
     return named_key
 

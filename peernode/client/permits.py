@@ -6,8 +6,6 @@ subscription's connection, so that after a restart of the daemon no request is l
 lost.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Iterator
 from contextlib import contextmanager

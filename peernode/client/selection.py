@@ -3,8 +3,6 @@
 The request has its own connection, and closing that connection ends the request.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 from typing import Any
 

@@ -8,8 +8,6 @@ Every update is a single atomic set operation. No lock is needed, and a thread s
 between any two updates.
 """
 
-from __future__ import annotations
-
 from base64 import urlsafe_b64decode, urlsafe_b64encode
 from collections.abc import Callable, Iterable
 from typing import Any

@@ -4,15 +4,11 @@ The command line calls `run` and `init`. Start reading at main.py, which prepare
 sockets, and continue with serve.py, which starts the tasks.
 """
 
-from __future__ import annotations
-
 import gc
 from pathlib import Path
 from signal import SIG_BLOCK, SIG_UNBLOCK, SIGINT, pthread_sigmask
-from typing import TYPE_CHECKING
 
-if TYPE_CHECKING:
-    from ..run_options import RunOptions
+lazy from ..run_options import RunOptions
 
 
 def run(options: RunOptions) -> int:

@@ -6,8 +6,6 @@ network may come up late and DHCP may assign a new address. A good address is ke
 it, even if routes change: a VPN takes over the default route, but the other members may not reach its address.
 """
 
-from __future__ import annotations
-
 import socket
 from collections import Counter
 from collections.abc import Callable, Iterable, Sequence

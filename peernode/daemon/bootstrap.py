@@ -5,8 +5,6 @@ daemon's socket already allows creating tickets. Such a daemon issues a ticket o
 own cluster.
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Iterable
 from random import Random
 

@@ -1,7 +1,5 @@
 """Opens the listening ports for Redis, HTTP and DNS clients, according to the options of `peernode run`."""
 
-from __future__ import annotations
-
 import socket
 import time
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Prints the daemon's messages for the operator who started it."""
 
-from __future__ import annotations
-
 import stat
 import sys
 import threading

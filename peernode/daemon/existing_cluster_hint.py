@@ -1,7 +1,5 @@
 """Warns a user who is about to create a cluster but probably wants an existing node on this machine."""
 
-from __future__ import annotations
-
 import os
 import sys
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """Maps the errors that stop the daemon to an exit code, a message and a hint for the operator."""
 
-from __future__ import annotations
-
 import errno
 import sqlite3
 from collections.abc import Callable, Iterator

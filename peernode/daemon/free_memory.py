@@ -1,7 +1,5 @@
 """Returns the memory that a burst of work has left free, such as the first upload of a large file, to the system."""
 
-from __future__ import annotations
-
 from ..api.api import Api
 from ..runtime.time_and_random import sleep_aligned
 from ..system.memory import release_free_memory, resident_bytes

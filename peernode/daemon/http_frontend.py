@@ -1,7 +1,5 @@
 """Starts the HTTP frontend, or a stand-in for its probes. Its libraries are imported only if `--http` was given."""
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
@@ -14,12 +12,11 @@ from ..api.api import Api
 from ..frontends.http.config import HttpConfig
 from ..limits import HTTP_PROBE_DELAY_S
 from ..runtime.time_and_random import MachineClock
+lazy from ..frontends.http.server import serve
 
 
 def start_http(nursery: trio.Nursery, setup: HttpConfig | None, api: Api | None) -> None:
     if setup is not None:
-        from ..frontends.http.server import serve
-
         nursery.start_soon(serve, setup, api)
 
 

@@ -1,7 +1,5 @@
 """Shows a progress bar on the terminal of a daemon that is fetching the cluster's data after its start."""
 
-from __future__ import annotations
-
 import trio
 
 from ..admin.diagnostics.transfers import own_transfers

@@ -1,7 +1,5 @@
 """Checks the options of `run --leaf` against each other and against the data directory, and enrolls the leaf."""
 
-from __future__ import annotations
-
 from ..client.errors import NotAllowed
 from ..client.tunnel.client_certificate import Credential
 from ..features.leaves.enrollment import TicketWithoutUser, enroll, open_leaf

@@ -1,7 +1,5 @@
 """Explains why a port could not be opened. The peer port and all client ports share these messages."""
 
-from __future__ import annotations
-
 import errno
 import socket
 

@@ -4,8 +4,6 @@ A socket file cannot be reused, and a new one needs an inode, and on XFS free bl
 listens at a *spare socket* in memory, where clients look if nothing listens at the usual path.
 """
 
-from __future__ import annotations
-
 import os
 import socket
 from contextlib import suppress

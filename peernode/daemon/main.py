@@ -4,8 +4,6 @@ The `ready` line goes to standard output; hints and errors go to standard error.
 a graceful leave, 1 after a failure, 2 for invalid options, and 7 if the cluster does not admit the node.
 """
 
-from __future__ import annotations
-
 import gc
 import json
 import os

@@ -4,8 +4,6 @@ No message may be sent under a run id that is not stored. If the disk is full, t
 to its peers. It serves reads of its local data and refuses all other requests until there is space.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass
 from random import Random

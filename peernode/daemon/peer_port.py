@@ -1,7 +1,5 @@
 """Opens the port on which the node accepts peers, and validates the peer addresses in the options of `run`."""
 
-from __future__ import annotations
-
 import socket
 from contextlib import suppress
 from typing import NamedTuple

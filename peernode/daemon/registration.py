@@ -1,7 +1,5 @@
 """Keeps the files through which clients on this machine find a running daemon: its registration and its socket."""
 
-from __future__ import annotations
-
 import socket
 from contextlib import suppress
 from pathlib import Path

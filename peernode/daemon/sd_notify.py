@@ -1,7 +1,5 @@
 """Sends readiness, status and watchdog notifications to systemd through NOTIFY_SOCKET; see sd_notify(3)."""
 
-from __future__ import annotations
-
 import os
 import threading
 from collections import Counter

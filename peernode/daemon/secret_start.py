@@ -3,8 +3,6 @@
 protocol/lifecycle/formation.py decides when such nodes have become a cluster.
 """
 
-from __future__ import annotations
-
 from contextlib import suppress
 
 import trio

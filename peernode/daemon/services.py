@@ -3,8 +3,6 @@
 A service is a function that takes the `Api`. It registers listeners with the runtime, or starts tasks in its nursery.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from ..admin import members

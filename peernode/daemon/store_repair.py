@@ -1,7 +1,5 @@
 """Rebuilds or quarantines a corrupt database before the daemon restarts, and reports what a start has recovered."""
 
-from __future__ import annotations
-
 from sqlite3 import DatabaseError
 
 from peernode.protocol.replica.store import CorruptRow
@@ -55,7 +53,7 @@ def repair_store(
         check(data_dir.database, cache_bytes=cache_bytes)
     except UnicodeDecodeError:  # SQLite's error message quotes a corrupt schema, which no rebuild can read
         is_rebuilt = False
-    except (CorruptRow, DatabaseError):
+    except CorruptRow, DatabaseError:
         is_rebuilt = _try_rebuild(data_dir, wall_ms, cache_bytes)
     else:
         if isinstance(why, CheckFailed):

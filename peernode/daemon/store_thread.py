@@ -1,7 +1,5 @@
 """Runs commits in a separate thread, and delivers their results to the trio thread."""
 
-from __future__ import annotations
-
 import socket
 import threading
 from collections import deque

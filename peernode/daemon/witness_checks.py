@@ -4,8 +4,6 @@ A data directory never switches between witness and full member, because a witne
 that it does not store.
 """
 
-from __future__ import annotations
-
 from ..run_options import RunOptions
 from ..runtime.data_dir import DataDir
 from .fatal_errors import InvalidOption, caused_by_option

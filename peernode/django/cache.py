@@ -1,7 +1,5 @@
 """Django's cache on a last-write-wins keyspace. Keys and values have the form that its Redis backend gives them."""
 
-from __future__ import annotations
-
 import os
 import zlib
 from collections.abc import Iterable, Mapping

@@ -1,7 +1,5 @@
 """Lets a visitor read their own writes on any machine, by session tokens in cookies."""
 
-from __future__ import annotations
-
 from contextlib import suppress
 from functools import cached_property
 from http import HTTPStatus

@@ -1,7 +1,5 @@
 """Sessions in the cache. Django's own engine takes any error for an unknown session, and logs its visitor out."""
 
-from __future__ import annotations
-
 from functools import partial
 from typing import Any
 

@@ -1,25 +1,19 @@
 """A backend for Django's tasks, which are jobs of `Client.queue`. It has neither priorities nor results."""
 
-from __future__ import annotations
-
 import json
 import time
 from functools import partial
-from importlib import import_module
 from typing import Any
 
-import django
 from django.db import close_old_connections
+from django.tasks import base, signals
+from django.tasks.backends.base import BaseTaskBackend
 from django.utils import timezone
 from django.utils.module_loading import import_string
 
 from ..client.jobs.blocking import Queue
 from ..client.jobs.outcomes import Job
 from ..client.locations import locate, patiently
-
-PACKAGE = "django.tasks" if django.VERSION >= (6,) else "django_tasks"
-base, signals = import_module(f"{PACKAGE}.base"), import_module(f"{PACKAGE}.signals")
-BaseTaskBackend: Any = import_string(f"{PACKAGE}.backends.base.BaseTaskBackend")
 
 
 class TaskBackend(BaseTaskBackend):

@@ -7,8 +7,6 @@ A node whose disk stores nothing can neither receive nor publish a failure, so t
 may be outdated. An instance is offered only by the nodes from which its address is reachable (reachability.py).
 """
 
-from __future__ import annotations
-
 from typing import TypedDict
 
 from peernode.protocol.core.rows import Entry

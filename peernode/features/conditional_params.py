@@ -1,7 +1,5 @@
 """Tells which RPC requests are conditional, and who must decide them."""
 
-from __future__ import annotations
-
 from typing import Any, Literal
 
 from peernode.protocol.config import ConditionMode

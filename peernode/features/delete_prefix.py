@@ -1,7 +1,5 @@
 """The method `kv.delete_prefix`, which deletes the keys that start with a prefix, one page at a time."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import partial
 from typing import Annotated, TypedDict

@@ -5,8 +5,6 @@ forgotten when an operator dismisses it, or when a new bridge has started on its
 that have run there side by side do not replace each other.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable
 from contextlib import suppress

@@ -4,8 +4,6 @@
 restart of the command or the daemon.
 """
 
-from __future__ import annotations
-
 from contextlib import suppress
 
 import msgspec

@@ -1,7 +1,5 @@
 """Asks all members for the state and version vector of their stores (protocol/features/claims/survey.py)."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import partial
 

@@ -4,8 +4,6 @@ A watch reads one keyspace id. A name gets another id when its keyspace is creat
 dropped. An application that starts before that would otherwise watch the wrong keys in silence.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

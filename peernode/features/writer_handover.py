@@ -8,8 +8,6 @@ A writer also needs a majority of the voters to send its commits. A voter that s
 through a bulk request. If it would end that majority, they treat its stop like their own, and it waits for them.
 """
 
-from __future__ import annotations
-
 from contextlib import suppress
 from typing import Annotated
 

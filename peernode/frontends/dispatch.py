@@ -1,10 +1,7 @@
 """Dispatches an RPC request to its method in `METHOD_TABLE`, after checking permissions and parameters."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from importlib import import_module
-from operator import attrgetter
 from typing import Any
 
 import msgspec
@@ -58,12 +55,11 @@ def load_method(name: str) -> MethodHandler:
     module_name, _, function_name = spec.function.rpartition(".")
     module = import_module(f"peernode.{module_name}")
     function = getattr(module, function_name)
-    _, params, _, *sink = (
-        text for parameter, text in function.__annotations__.items() if parameter != "return"
+    _, params_type, _, *sink = (
+        kind for parameter, kind in function.__annotations__.items() if parameter != "return"
     )
     if spec.token_param is not None and not sink:
         function = ignoring_sink(function)
-    params_type = attrgetter(params)(module)
     if issubclass(params_type, ConditionalParams):
         function = with_decider(name, function)
     sharded = None if spec.token_param is None else with_shards(name, function)

@@ -1,7 +1,5 @@
 """Limits the texts in the parameters of all RPC methods, before permissions are checked or a method sees them."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from functools import cache
 from typing import Any, get_args

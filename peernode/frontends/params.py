@@ -1,17 +1,14 @@
 """Parses named or positional RPC parameters, tolerating the encodings of different client languages."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import cache, partial
 from types import UnionType
-from typing import Annotated, Any, TypeVar, Union, get_args, get_origin
+from typing import Annotated, Any, Union, get_args, get_origin
 
 import msgspec
 
 from ..api.rpc_types import Params
 
-P = TypeVar("P", bound=Params)
 Conversion = Callable[[object], object]
 
 SCALAR_TYPES = (bytes, str, int, bool)
@@ -20,7 +17,7 @@ _PASSTHROUGH_TYPES = (bytes,)
 """Types that msgspec must not convert from strings. By default it decodes a string to bytes as base64."""
 
 
-def parse_params(params_type: type[P], params: object) -> P:
+def parse_params[P: Params](params_type: type[P], params: object) -> P:
     """Validate a client's raw parameters and convert them to an instance of `params_type`.
 
     Raise `msgspec.ValidationError` or `TypeError`, with a message for the client, if they are invalid.

@@ -12,12 +12,10 @@ client that has only closed its sending side looks the same as a disconnected on
 only if its requests were waiting in the socket while this process was stalled.
 """
 
-from __future__ import annotations
-
 import socket
 from abc import ABC, abstractmethod
 from collections.abc import Callable
-from typing import Any, Generic, Protocol, TypeVar
+from typing import Any, Protocol
 
 import trio
 
@@ -47,10 +45,7 @@ class PolledConnection(Protocol):
         """Continue handling the requests that were paused by backpressure or by the iteration's time limit."""
 
 
-C = TypeVar("C", bound=PolledConnection)
-
-
-class PollLoop(ABC, Generic[C]):
+class PollLoop[C: PolledConnection](ABC):
     """Base class for a frontend server that serves all its connections from one epoll loop.
 
     Subclasses implement `on_accept` and `close`, and may extend `start_tasks`, `begin_iteration` and `end_iteration`.
@@ -98,7 +93,7 @@ class PollLoop(ABC, Generic[C]):
             self._last_gap_s = self._iteration_deadline_s - 2 * CLIENTS_BATCH_S, now_s
         self._iteration_deadline_s = now_s + CLIENTS_BATCH_S
 
-    def end_iteration(self) -> None:
+    def end_iteration(self) -> None:  # noqa: B027 - only some loops need it
         """Hook that runs after a poll iteration has served its clients, before the core's input batch ends."""
 
     def has_buffered_writes(self) -> bool:

@@ -6,8 +6,6 @@ otherwise idle node, the poll loop therefore sleeps in the kernel until the next
 once. Timers and other tasks wait for its end.
 """
 
-from __future__ import annotations
-
 import select
 from collections.abc import Callable
 from math import inf

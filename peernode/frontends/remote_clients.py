@@ -5,8 +5,6 @@ those that `run --socket-group` grants. A client is disconnected when it is revo
 it is revoked and the revocation does not list the client as kept.
 """
 
-from __future__ import annotations
-
 import socket
 from contextlib import suppress
 

@@ -1,7 +1,5 @@
 """Authorizes client requests: against the grants of the logged-in user and then, on a leaf, the leaf's own grants."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 from peernode.protocol.access.rights import Permission

@@ -4,11 +4,8 @@ Building the response is most of the cost of a `get`, and most keys are read mor
 frontend has its own cache, in its own wire format.
 """
 
-from __future__ import annotations
-
 from collections import OrderedDict
 from collections.abc import Iterable
-from typing import Generic, TypeVar
 
 import msgspec
 
@@ -24,11 +21,8 @@ from ..api.api import Api
 from ..api.display_names import name_of
 from ..limits import RESPONSE_OVERHEAD_BYTES
 
-A = TypeVar("A")
-"""The type of a response that is encoded in a frontend's wire format."""
 
-
-class CachedResponse(msgspec.Struct, Generic[A], frozen=True, gc=False):
+class CachedResponse[A](msgspec.Struct, frozen=True, gc=False):
     """An encoded read response in the cache.
 
     `node` wrote the entry, and `name` is that node's name as it appears in the response. The response is stale if
@@ -41,7 +35,7 @@ class CachedResponse(msgspec.Struct, Generic[A], frozen=True, gc=False):
     size: int
 
 
-class ResponseCache(Generic[A]):
+class ResponseCache[A]:
     """One frontend's cache of encoded responses to reads of durable entries.
 
     Entries that expire or are assembled from internal rows (siblings, collections) are not cached, nor are

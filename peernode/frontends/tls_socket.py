@@ -4,8 +4,6 @@
 to wait until the socket is writable. Here OpenSSL works on memory buffers, which every read drains.
 """
 
-from __future__ import annotations
-
 import socket
 import ssl
 from collections.abc import Callable

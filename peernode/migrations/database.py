@@ -5,8 +5,6 @@ in one transaction. If the process is killed before that commits, the schema is 
 again.
 """
 
-from __future__ import annotations
-
 import sqlite3
 from contextlib import closing
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Recognizes a state database of `files` that 0.2 has written, by the facts that it lacks."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Iterable, Mapping
 from pathlib import Path

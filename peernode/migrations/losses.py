@@ -3,8 +3,6 @@
 The phrases here are the stored ones, so they stay as they are when a current message is reworded.
 """
 
-from __future__ import annotations
-
 
 def parse_loss(line: str) -> tuple[str, bool, bool]:
     """Return the description in a line, whether the loss is a rollback, and whether peers may hold the data."""

@@ -1,7 +1,5 @@
 """Reads the older forms in the directory of `sql keep --send-only` (a sender)."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

@@ -4,8 +4,6 @@ They are converted as they are read, because `sql status` and `sql verify` must 
 The phrases here are the stored ones, so they stay as they are when a current message is reworded.
 """
 
-from __future__ import annotations
-
 import json
 
 

@@ -4,8 +4,6 @@ Failures are classified (`DialOutcome`), because the failure detector treats a r
 an unreachable host.
 """
 
-from __future__ import annotations
-
 import errno
 import os
 import re

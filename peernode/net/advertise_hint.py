@@ -1,7 +1,5 @@
 """Builds the advice to use --advertise, for a member whose own address does not work from other networks."""
 
-from __future__ import annotations
-
 from peernode.protocol.membership.aliases import host_of, is_private
 
 from .address import is_own_machine

@@ -4,14 +4,12 @@ Each end limits its unanswered requests, so the other end can always keep readin
 is encrypted and decrypted in small pieces, between which the event loop serves links and clients.
 """
 
-from __future__ import annotations
-
 import socket
 from collections.abc import Awaitable, Callable, Mapping
 from contextlib import nullcontext, suppress
 from enum import IntEnum
 from struct import Struct
-from typing import NamedTuple, TypeVar
+from typing import NamedTuple
 
 import msgspec
 import trio
@@ -28,8 +26,6 @@ from ..limits import (
 )
 from .link import TrafficCounters
 from .tls_stream import RECORD_BYTES_MAX, TCP_NOTSENT_LOWAT, TlsStream
-
-T = TypeVar("T")
 
 BULK_PREFIX = b"B"
 """The byte that precedes the TLS handshake of a bulk connection."""
@@ -214,7 +210,7 @@ class BulkConnection:
             self._on_broken(error)
 
 
-def decode_body(body: bytes, body_type: type[T]) -> T:
+def decode_body[T](body: bytes, body_type: type[T]) -> T:
     """Decode the body of a request or a response. Raises `BulkError`."""
     try:
         return msgspec.msgpack.decode(body, type=body_type)

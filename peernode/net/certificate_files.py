@@ -4,8 +4,6 @@ PEM is parsed leniently (RFC 7468, section 2), because editors, templates and se
 line breaks. OpenSSL gets a normalized copy, so a file that is replaced meanwhile cannot affect the result.
 """
 
-from __future__ import annotations
-
 import os
 import re
 import ssl
@@ -125,7 +123,7 @@ def parse_chain(path: Path, content: bytes) -> list[x509.Certificate]:
             for certificate in chain
             if certificate.issuer != certificate.subject
         }
-    except (ValueError, x509.InvalidVersion):
+    except ValueError, x509.InvalidVersion:
         raise damaged("--tls-cert", path) from None
 
     def height(certificate: x509.Certificate) -> int:

@@ -7,8 +7,6 @@ secrets are the passwords and grants of users, tickets, and the requests that ar
 The members' diagnostic reports are compressed even with `--no-compression`, but never together with other data.
 """
 
-from __future__ import annotations
-
 import zlib
 
 from peernode.protocol.errors import CloseReason, ProtocolViolation

@@ -10,8 +10,6 @@ because it may call any member anyway. The only operation that a member offers o
 ticket.
 """
 
-from __future__ import annotations
-
 import hmac
 import ssl
 from collections.abc import Awaitable, Callable

@@ -8,8 +8,6 @@ cannot dial the site. An answer proves nothing: it only selects a handshake, whi
 A site also knocks while an earlier connection to its hub is stalled, because a proxy may keep that one open for ever.
 """
 
-from __future__ import annotations
-
 from contextlib import suppress
 
 import trio

@@ -5,8 +5,6 @@ has not read yet. These functions therefore send the final bytes, shut down the 
 input until the peer closes too.
 """
 
-from __future__ import annotations
-
 import socket
 from contextlib import suppress
 

@@ -8,8 +8,6 @@ A link closes when the peer disconnects, violates the framing or sends CLOSE, or
 node closes it, the last frame is a CLOSE with the reason, written within `CLOSE_S` or not at all.
 """
 
-from __future__ import annotations
-
 import ssl
 from collections.abc import Callable, Iterable, Iterator
 
@@ -218,7 +216,7 @@ class Link:
                 return
             try:
                 await self._stream.send_all(b"")
-            except (trio.BrokenResourceError, trio.ClosedResourceError):
+            except trio.BrokenResourceError, trio.ClosedResourceError:
                 return  # the reading task reports the error
             self._has_backlog = False
             self.flush()

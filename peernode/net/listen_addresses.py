@@ -4,8 +4,6 @@ A name such as `localhost` can have several addresses, and many clients try only
 opened on each address of the name that this machine has.
 """
 
-from __future__ import annotations
-
 import errno
 import socket
 from collections.abc import Callable, Sequence

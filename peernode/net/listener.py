@@ -6,8 +6,6 @@ Connections that have sent nothing are counted separately from those that have b
 kind does not evict the other kind.
 """
 
-from __future__ import annotations
-
 import socket
 import ssl
 from collections import Counter

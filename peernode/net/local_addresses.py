@@ -4,8 +4,6 @@ Binding a socket is not a reliable test of whether an address is local. With the
 common with floating IPs, binding succeeds for any address.
 """
 
-from __future__ import annotations
-
 import socket
 import struct
 import sys

@@ -7,8 +7,6 @@ it is written at once: a transaction's outcome that overtook its values would ma
 again.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from itertools import groupby
 from operator import itemgetter

@@ -9,8 +9,6 @@ A proxy may keep such a connection open for ever. A site that searches for its h
 (knock.py), and the held connection then tells a full backlog from a lost host.
 """
 
-from __future__ import annotations
-
 import socket
 from contextlib import suppress
 

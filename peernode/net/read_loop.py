@@ -5,8 +5,6 @@ single task pays that once for all links, and lets the core handle messages from
 the usual case: in a cluster of ten nodes, nine heartbeats arrive at the same moment.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from contextlib import AbstractContextManager
 

@@ -5,12 +5,11 @@ therefore has at most one lookup in flight, which outlives the callers that wait
 can be tried meanwhile, as in RFC 8767.
 """
 
-from __future__ import annotations
-
 import socket
 from ipaddress import ip_address
 
 import trio
+lazy from dns import exception, resolver
 
 from ..limits import LOOKUP_S, LOOKUPS_MAX, NAMES_KEPT
 
@@ -110,8 +109,6 @@ async def is_denied(name: str) -> bool:
     """
 
     def ask() -> bool:
-        from dns import exception, resolver  # most daemons never need this large package
-
         try:
             resolver.Resolver().resolve(name, search=True)
         except (exception.DNSException, OSError, ValueError) as error:

@@ -4,8 +4,6 @@ The files are polled and compared by content, because orchestrators renew them b
 changes no timestamp of the old files.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from datetime import UTC, datetime, timedelta
 from pathlib import Path

@@ -7,8 +7,6 @@ TCP_USER_TIMEOUT is never set on a link. It would close the link to a paused pro
 although its kernel acknowledges everything, and so make a stall look like a lost machine.
 """
 
-from __future__ import annotations
-
 import socket
 import struct
 import sys

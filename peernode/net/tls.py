@@ -7,9 +7,6 @@ are checked by `certificate_identity` and not by OpenSSL, because a node's id is
 tickets, and therefore no resumption.
 """
 
-from __future__ import annotations
-
-import _ssl
 import ssl
 from pathlib import Path
 
@@ -84,12 +81,8 @@ def remote_client_of(stream: TlsStream, cluster: ClusterId) -> ClientIdentity | 
 
 
 def credential_of(stream: TlsStream) -> tuple[bytes, ...]:
-    """Return the peer's verified certificate chain, from its own to the root, after the TLS handshake.
-
-    CPython has had `get_verified_chain` since 3.10, but it is public only since 3.13.
-    """
-    session = stream.tls._sslobj  # type: ignore[attr-defined]
-    return tuple(certificate.public_bytes(_ssl.ENCODING_DER) for certificate in session.get_verified_chain())
+    """Return the peer's verified certificate chain, from its own to the root, after the TLS handshake."""
+    return tuple(stream.tls.get_verified_chain())
 
 
 def _context(protocol: int, chain: Path | None = None, key: Path | None = None) -> ssl.SSLContext:

@@ -5,8 +5,6 @@ small messages to many peers, so `TlsStream` writes straight to the kernel witho
 of the CPU time of an idle node.
 """
 
-from __future__ import annotations
-
 import os
 import socket
 import ssl

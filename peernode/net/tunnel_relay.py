@@ -1,7 +1,5 @@
 """Relays bytes between a TLS stream and a local socket, for clients on another machine than the daemon."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from contextlib import suppress
 

@@ -28,7 +28,7 @@ class FailoverPipeline:
         try:
             if not self._has_failed:
                 self._msgids[number] = self._channel.send(request)
-        except (NoDaemon, TimedOut):
+        except NoDaemon, TimedOut:
             self._fail()
         return number
 

@@ -1,7 +1,5 @@
 """Periodic health probes and node discovery for `Cluster`, run in threads so that calls never wait for them."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from contextlib import suppress
 from typing import Protocol

@@ -8,12 +8,10 @@ If no node is healthy, the least bad one is used. Health information is up to a 
 still respond in time.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from itertools import filterfalse
-from typing import Any, Generic, Literal, NamedTuple, TypeVar
+from typing import Any, Literal, NamedTuple
 
 from ..client.calls.requests import RpcRequest
 from ..client.errors import UNSENT, Closed, NoDaemon, PeernodeError, TimedOut
@@ -27,7 +25,6 @@ from ..resilience.health_probes import Health
 from ..system.boot_clock import monotonic_s
 from ..system.signal_safe_lock import SignalSafeLock
 
-T = TypeVar("T")
 Balance = Literal["round_robin", "weighted", "least_in_flight"]
 BALANCERS: dict[str, type[Balancer[str]]] = {
     "round_robin": RoundRobin,
@@ -178,7 +175,7 @@ def suppressing_no_daemon() -> Iterator[None]:
         pass
 
 
-class RoutedCall(Generic[T]):
+class RoutedCall[T]:
     """The retry state of one client call across its attempts on different nodes."""
 
     def __init__(self, route: NodeRouter, request: RpcRequest[T]) -> None:

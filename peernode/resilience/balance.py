@@ -4,18 +4,13 @@ Threads and async tasks may share a balancer, because choosing a node never wait
 only its own calls.
 """
 
-from __future__ import annotations
-
 from abc import ABC, abstractmethod
 from collections.abc import Collection, Hashable, Iterable, Mapping
 from contextlib import AbstractAsyncContextManager, AbstractContextManager
-from typing import Generic, TypeVar
 
 from ..client.errors import PeernodeError
 from ..client.transport.fork_safety import PerProcess
 from ..system.signal_safe_lock import SignalSafeLock
-
-N = TypeVar("N", bound=Hashable)
 
 
 class NoNode(PeernodeError):
@@ -24,7 +19,7 @@ class NoNode(PeernodeError):
     code = "unavailable"
 
 
-class TrackedCall(AbstractContextManager[N], AbstractAsyncContextManager[N]):
+class TrackedCall[N: Hashable](AbstractContextManager[N], AbstractAsyncContextManager[N]):
     """Chooses a node, and counts a call to it as in flight for the duration of a `with` or `async with` block."""
 
     def __init__(self, balancer: Balancer[N], skip: Collection[N]) -> None:
@@ -45,7 +40,7 @@ class TrackedCall(AbstractContextManager[N], AbstractAsyncContextManager[N]):
         self.__exit__()
 
 
-class Balancer(ABC, Generic[N]):
+class Balancer[N: Hashable](ABC):
     """The base class of load balancers: a set of weighted nodes, which may be added and removed at any time."""
 
     def __init__(self, nodes: Mapping[N, float] | Iterable[N] = ()) -> None:
@@ -116,7 +111,7 @@ class Balancer(ABC, Generic[N]):
         """Choose one of `candidates`, which is not empty. Called with the balancer's lock held."""
 
 
-class Weighted(Balancer[N]):
+class Weighted[N: Hashable](Balancer[N]):
     """Spreads calls evenly over nodes, in proportion to their weights: `Weighted({"large": 3, "small": 1})`.
 
     This is nginx's smooth weighted round robin. On every choice, each node's credit grows by its weight. The node
@@ -134,11 +129,11 @@ class Weighted(Balancer[N]):
         return chosen
 
 
-class RoundRobin(Weighted[N]):
+class RoundRobin[N: Hashable](Weighted[N]):
     """A load balancer that chooses each node in turn: `RoundRobin(["h1:80", "h2:80"])`."""
 
 
-class LeastInFlight(Weighted[N]):
+class LeastInFlight[N: Hashable](Weighted[N]):
     """A load balancer that chooses the node with the fewest calls in flight, relative to its weight.
 
     Ties are broken by round robin. Make calls with `use`, so that they are counted.

@@ -9,8 +9,6 @@ failures reveals nothing about the service now. A cancelled call counts as neith
 never reports its outcome, because a signal interrupted the exit of its block, is abandoned after a timeout.
 """
 
-from __future__ import annotations
-
 import functools
 import inspect
 import sys
@@ -19,15 +17,13 @@ from collections.abc import AsyncGenerator, Callable, Generator, Iterator
 from contextlib import aclosing
 from contextvars import ContextVar
 from types import FrameType, TracebackType
-from typing import Any, Literal, ParamSpec, Self, TypeVar
+from typing import Any, Literal, Self
 
 from ..client.calls.requests import Duration, seconds
 from ..client.errors import PeernodeError
 from ..client.transport.fork_safety import PerProcess
 from ..system.signal_safe_lock import SignalSafeLock
 
-P = ParamSpec("P")
-R = TypeVar("R")
 CircuitState = Literal["closed", "open", "half_open"]
 
 TRIAL_S_MIN = 10.0
@@ -184,7 +180,7 @@ class CircuitBreaker:
         with self._blocks().lock:
             return self._circuit.state(self._clock())
 
-    def call(self, function: Callable[P, R], /, *args: P.args, **kwargs: P.kwargs) -> R:
+    def call[**P, R](self, function: Callable[P, R], /, *args: P.args, **kwargs: P.kwargs) -> R:
         """Call `function` and record its outcome, or raise `CircuitOpen` if the circuit is open.
 
         If the function returns a coroutine or a generator, the outcome of running that is recorded instead.
@@ -203,7 +199,7 @@ class CircuitBreaker:
         guarded_result: R = guard(self, lambda: result)()
         return guarded_result
 
-    def __call__(self, function: Callable[P, R]) -> Callable[P, R]:
+    def __call__[**P, R](self, function: Callable[P, R]) -> Callable[P, R]:
         """Decorate a function or callable object, so that the breaker guards each call.
 
         The wrapper is of the same kind (plain, coroutine or generator function), because frameworks inspect that.
@@ -318,11 +314,10 @@ def guard_async_generator(breaker: CircuitBreaker, function: Callable[..., Any])
 
 
 Predicate = Callable[[Any], bool]
-LAZY_CALL_KINDS: list[
-    tuple[Predicate, Predicate, Callable[[CircuitBreaker, Callable[..., Any]], Callable[..., Any]]]
-] = [
+Guard = Callable[[CircuitBreaker, Callable[..., Any]], Callable[..., Any]]
+LAZY_CALL_KINDS: tuple[tuple[Predicate, Predicate, Guard], ...] = (
     (inspect.iscoroutine, inspect.iscoroutinefunction, guard_coroutine),
     (inspect.isgenerator, inspect.isgeneratorfunction, guard_generator),
     (inspect.isasyncgen, inspect.isasyncgenfunction, guard_async_generator),
-]
+)
 """The kinds of function whose work runs after the call returns, as (result test, function test, wrapper)."""

@@ -1,7 +1,5 @@
 """Health checks that probe a service over HTTP or TCP, and classify it by its response time."""
 
-from __future__ import annotations
-
 import errno
 import http.client
 import io
@@ -164,7 +162,7 @@ class HealthCheck:
                 # The authority may have been installed meanwhile.
                 self._tls, self._tls_kept_until_s = None, boot_time_s() + AUTHORITIES_KEPT_S
             return error.strerror or repr(error)
-        except (ValueError, http.client.HTTPException):
+        except ValueError, http.client.HTTPException:
             return "no valid HTTP response"
 
     def _send_request(self, sock: socket.socket, port: int) -> None:

@@ -1,7 +1,5 @@
 """The interface through which the runtime keeps the blob service informed, without depending on it."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from typing import Protocol
 

@@ -1,7 +1,5 @@
 """Installs renewed certificates: saves them in the data directory, and uses them for new connections."""
 
-from __future__ import annotations
-
 import trio
 
 from peernode.protocol.identity.keys import Ed25519Keys

@@ -8,8 +8,6 @@ request instead would let one client lock out all others.
 The accounts are added up only after some growth, which keeps this out of the path of ordinary requests.
 """
 
-from __future__ import annotations
-
 from collections import Counter, defaultdict
 from collections.abc import Callable
 from math import inf

@@ -9,8 +9,6 @@ Nothing is limited until a port is full, or clients reach the file descriptors t
 - Each process of the daemon's owner is a client of its own, and can use `OWNER_RESERVED` further connections.
 """
 
-from __future__ import annotations
-
 import os
 from collections import Counter
 from collections.abc import Callable

@@ -23,8 +23,6 @@ Files are replaced atomically: written under a temporary name, synced and rename
 are rejected. `chain.pem` is written last, so a directory that has it belongs to a member.
 """
 
-from __future__ import annotations
-
 import fcntl
 import os
 import shutil
@@ -34,7 +32,6 @@ from collections.abc import Callable
 from contextlib import closing, suppress
 from pathlib import Path
 from shlex import quote
-from typing import TypeVar
 
 from peernode.protocol.identity.certificates import Chain, from_pem, to_pem
 from peernode.protocol.identity.keys import NodeKey
@@ -47,8 +44,6 @@ from ..store.schema import NO_SPACE_ERRNOS, open_reader
 from ..store.wal import StorageFull
 from ..store.writer import StoreWriter
 from ..system.atomic_files import replace_file, sync_directory
-
-T = TypeVar("T")
 
 JOINING_FILE = "joining"
 INODE_GENERATION = 0x80007601 | struct.calcsize("l") << 16
@@ -319,7 +314,7 @@ class DataDir:
     def last_port(self) -> int | None:
         try:
             port = int((self.path / "address").read_text())
-        except (FileNotFoundError, ValueError):
+        except FileNotFoundError, ValueError:
             return None
         return port if 0 < port < 65536 else None
 
@@ -431,11 +426,11 @@ def _inode_identity(file: int) -> bytes:
     return os.fstat(file).st_ino.to_bytes(8, "big") + generation
 
 
-def _read_required(path: Path, read: Callable[[Path], T]) -> T:
+def _read_required[T](path: Path, read: Callable[[Path], T]) -> T:
     """Read a file that every member must have. Raises `DataDirError` if it is missing or corrupt."""
     try:
         return read(path)
-    except (FileNotFoundError, ValueError):
+    except FileNotFoundError, ValueError:
         remedy = "restore it from a backup, or move the data directory away and join as a new node"
         raise DataDirError(f"{path} is missing or damaged; {remedy}") from None
 

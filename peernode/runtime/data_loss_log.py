@@ -7,8 +7,6 @@ The file `losses` has one line for each incident, as every release expects. The 
 with their kinds. A line that it lacks was written by version 0.4 or earlier.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from contextlib import suppress
 from datetime import UTC, datetime

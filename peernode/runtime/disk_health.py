@@ -5,8 +5,6 @@ system has free space again. If the file system showed ample space all along, as
 cleared by a successful commit as large as the failed one, or after `DISK_ALERT_S`.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable
 from math import inf

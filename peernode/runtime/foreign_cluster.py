@@ -7,8 +7,6 @@ These peers never authenticate, so anyone who can reach the port can imitate the
 quickly, is logged rarely, and changes nothing but what the node reports.
 """
 
-from __future__ import annotations
-
 import ssl
 from collections import deque
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """Lets the requests or messages that are ready together share one turn of the core."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from peernode.protocol.types import Instant

@@ -4,8 +4,6 @@ A check that finds corruption stops the node. The daemon then rebuilds the datab
 (daemon/store_repair.py).
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 from math import inf
 from pathlib import Path

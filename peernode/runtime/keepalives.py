@@ -4,8 +4,6 @@ A keepalive uses the next message sequence number on each link. It must therefor
 is numbered but not yet queued: the peer would reject that message as a replay.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 
 import trio

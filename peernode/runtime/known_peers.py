@@ -4,8 +4,6 @@ A node that has lost its database uses them to find its peers, even if it create
 The addresses also show it that it had peers, from which it must learn which keyspaces exist.
 """
 
-from __future__ import annotations
-
 from functools import partial
 
 import trio

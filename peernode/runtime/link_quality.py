@@ -4,8 +4,6 @@ To the protocol, a bad path looks like a stalled process or a firewall. The kern
 whatever the process is doing, so its round-trip time and retransmission count distinguish the cases.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from peernode.protocol.types import NodeId

@@ -3,8 +3,6 @@
 Access is synchronous, so that a request can read its own writes and be rolled back.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import partial
 from typing import Protocol

@@ -1,7 +1,5 @@
 """The node's disk: submits the core's commits to the store, and reports their outcomes and the disk's state."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import NamedTuple, Protocol
 

@@ -5,8 +5,6 @@ connection of the two ends. The relay reads from one side only when the other ha
 delays only its own stream, and a stream holds at most one chunk in each direction.
 """
 
-from __future__ import annotations
-
 import socket
 from contextlib import suppress
 from functools import partial

@@ -1,7 +1,5 @@
 """Tells the connections of remote clients and leaves when a revocation excludes them."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 

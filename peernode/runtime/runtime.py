@@ -17,12 +17,10 @@ The effects on links and on the disk are performed by peer_links.py and node_dis
 (dials, links) runs as a task in the nursery, and reports its result as an input.
 """
 
-from __future__ import annotations
-
 import socket
 from collections import defaultdict, deque
 from collections.abc import Awaitable, Callable
-from typing import Any, TypeVar
+from typing import Any
 
 import trio
 
@@ -85,8 +83,6 @@ from .revocation_watch import RevocationWatch
 from .snapshots.service import SnapshotService
 from .time_and_random import Environment
 from .write_trace import WriteTrace
-
-N = TypeVar("N", bound=Notification)
 
 AttachRemoteClient = Callable[
     [socket.socket, tuple[int, ...], ClientIdentity, str, Callable[[], None]],
@@ -237,11 +233,11 @@ class Runtime:
         """Whether effects are being performed, so that a dispatched input would get a later turn of its own."""
         return self._is_busy
 
-    def subscribe(self, effect_type: type[N], callback: Callable[[N], None]) -> None:
+    def subscribe[N: Notification](self, effect_type: type[N], callback: Callable[[N], None]) -> None:
         """Call `callback` with each effect of `effect_type`. Callbacks run in the order in which they subscribed."""
         self._subscribers[effect_type].append(callback)
 
-    def unsubscribe(self, effect_type: type[N], callback: Callable[[N], None]) -> None:
+    def unsubscribe[N: Notification](self, effect_type: type[N], callback: Callable[[N], None]) -> None:
         """Cancel a subscription made with `subscribe`."""
         self._subscribers[effect_type].remove(callback)
 

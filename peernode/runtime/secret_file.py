@@ -1,7 +1,5 @@
 """Reads the file that holds a cluster secret, in any form in which editors and secret stores save it."""
 
-from __future__ import annotations
-
 from base64 import b64encode
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """The daemon's only source of time and randomness. Lower layers receive both as values."""
 
-from __future__ import annotations
-
 import os
 import random
 import time

@@ -4,8 +4,6 @@ It is written on every commit and rarely read. The entries of a commit are there
 and found by substring search.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator
 from typing import Literal, NamedTuple

@@ -1,7 +1,5 @@
 """The error type of local clusters. It subclasses the client's error, and so uses the same exit codes."""
 
-from __future__ import annotations
-
 from ..client import PeernodeError
 
 

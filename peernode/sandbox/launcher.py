@@ -1,7 +1,5 @@
 """How a local cluster gets its processes and ports. `peernode cluster` and `peernode.testing` differ in both."""
 
-from __future__ import annotations
-
 import socket
 import sys
 from collections.abc import Collection

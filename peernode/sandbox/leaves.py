@@ -1,7 +1,5 @@
 """The leaves of a local cluster. Each has a user of its own name, who reads all prices and writes its own sales."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Iterable
 

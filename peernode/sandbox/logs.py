@@ -1,7 +1,5 @@
 """Reads the logs of several nodes, once or continuously."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Iterator, Mapping
 from pathlib import Path

@@ -1,7 +1,5 @@
 """One node of a local cluster: its data directory, its process, and the state derived from them."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import NamedTuple, TypedDict

@@ -4,8 +4,6 @@ A process is identified by its pid and start time. To send a signal, a Linux pid
 is checked afterwards, so the signal cannot reach a different process.
 """
 
-from __future__ import annotations
-
 import errno
 import os
 import signal

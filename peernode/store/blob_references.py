@@ -1,7 +1,5 @@
 """Reads from the store which blobs its entries name, using the partial index `entry_blob`."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from itertools import chain
 

@@ -3,8 +3,6 @@
 A group commit, a journal segment and a SQLite transaction are all described by one `Changes`.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Iterable
 from typing import assert_never

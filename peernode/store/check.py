@@ -9,8 +9,6 @@ A collection row is found by the timestamp in its value and by its expiry. If th
 row to verify its checksum, so this check verifies it.
 """
 
-from __future__ import annotations
-
 import sqlite3
 from collections.abc import Callable
 from contextlib import closing

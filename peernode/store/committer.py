@@ -11,8 +11,6 @@ the core had acknowledged.
 A second thread, the SQLite thread, applies the journal to the database (journal/pipeline.py).
 """
 
-from __future__ import annotations
-
 import threading
 import time
 from collections.abc import Callable

@@ -4,8 +4,6 @@ Exactly one connection writes and checkpoints (two writers can corrupt a WAL fil
 `synchronous=FULL`, a commit returns only after its WAL frames are synced.
 """
 
-from __future__ import annotations
-
 import fcntl
 import os
 import shutil

@@ -9,8 +9,6 @@ steps, and only on request: after the purge of a shard replica, and after a dele
 A metadata value records the request, so that the work resumes after a crash.
 """
 
-from __future__ import annotations
-
 import sqlite3
 import time
 from math import inf

@@ -1,7 +1,5 @@
 """Copies the database of a running node as of one commit (https://sqlite.org/backup.html)."""
 
-from __future__ import annotations
-
 import sqlite3
 from collections.abc import Callable
 from contextlib import closing

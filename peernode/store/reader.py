@@ -4,8 +4,6 @@ Reads run in the main thread, on a read-only connection. `on_durable` updates th
 rows before the core is notified of a commit, so that the reader and the core never disagree.
 """
 
-from __future__ import annotations
-
 import sqlite3
 from collections.abc import Callable
 from pathlib import Path

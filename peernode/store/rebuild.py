@@ -15,8 +15,6 @@ origins must sync with another replica before it serves again. The rows of a rep
 in the table `replica` is lost, are left out.
 """
 
-from __future__ import annotations
-
 import sqlite3
 from collections.abc import Callable, Iterator
 from contextlib import closing, suppress

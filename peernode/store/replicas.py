@@ -1,7 +1,5 @@
 """The table that lists this node's shard replicas, and the purge that erases the rows of a dropped one."""
 
-from __future__ import annotations
-
 import sqlite3
 
 from peernode.protocol.core.rows import PurgeReplica, ReplicaRow

@@ -8,8 +8,6 @@ The reserve is created only once the file system reports little free space. Ther
 on a file system that reports no size, such as ramfs. Such a disk counts as full only when a write fails.
 """
 
-from __future__ import annotations
-
 import os
 from contextlib import suppress
 from pathlib import Path

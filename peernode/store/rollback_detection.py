@@ -9,8 +9,6 @@ A program that copies the directory of a running node can miss the file, because
 lost the evidence of whether it is complete.
 """
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 

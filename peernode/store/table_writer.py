@@ -3,8 +3,6 @@
 The number of statements does not depend on how many shard replicas a transaction touches.
 """
 
-from __future__ import annotations
-
 import sqlite3
 from collections import defaultdict
 from collections.abc import Iterator, Sequence

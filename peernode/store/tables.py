@@ -7,8 +7,6 @@ A row's checksum is combined with its replica number by exclusive or, so that a 
 to another replica unnoticed.
 """
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 ROOT = 0

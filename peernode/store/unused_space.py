@@ -6,8 +6,6 @@ VACUUM removes them all. They are therefore overwritten in the file. SQLite neve
 concurrent reader nor a crash can observe the change.
 """
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 from struct import Struct, unpack_from

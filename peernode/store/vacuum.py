@@ -5,8 +5,6 @@ While a node runs, its file never shrinks, although free pages are reused. VACUU
 transaction, so a crash leaves the database unchanged.
 """
 
-from __future__ import annotations
-
 import sqlite3
 from pathlib import Path
 

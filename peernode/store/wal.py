@@ -7,8 +7,6 @@ succeeds. The pages that the kernel dropped in the failed sync never reach the d
 WAL, is overwritten.
 """
 
-from __future__ import annotations
-
 import os
 import sqlite3
 from contextlib import suppress

@@ -7,8 +7,6 @@ processes out (https://sqlite.org/vfs.html#standard_unix_vfses). The other conne
 that index, provided that they are opened after the writer.
 """
 
-from __future__ import annotations
-
 import os
 import sqlite3
 from contextlib import suppress

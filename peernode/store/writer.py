@@ -7,8 +7,6 @@ back entirely. A failed fsync is different: the state on disk is unknown, and a 
 applies to checkpoints: see wal.py.
 """
 
-from __future__ import annotations
-
 import os
 import sqlite3
 import time

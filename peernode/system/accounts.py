@@ -1,7 +1,5 @@
 """Translates between the names and the numeric ids of this machine's users and groups."""
 
-from __future__ import annotations
-
 import grp
 import pwd
 
@@ -18,5 +16,5 @@ def owner_id(name: str, *, is_user: bool) -> int:
     """Return the numeric id of a user or group name, or -1 if it is unknown."""
     try:
         return pwd.getpwnam(name).pw_uid if is_user else grp.getgrnam(name).gr_gid
-    except (KeyError, ValueError):
+    except KeyError, ValueError:
         return int(name) if name.isdecimal() and len(name) < 10 else -1

@@ -4,8 +4,6 @@ Reading needs no privilege, and a container sees the state of its host. Where th
 clock counts as not synchronized.
 """
 
-from __future__ import annotations
-
 import ctypes
 import subprocess
 import sys
@@ -102,5 +100,5 @@ def _is_survivable() -> bool:
             return True
         command = (sys.executable, "-I", "-S", "-c", PROBE)
         return bool(subprocess.run(command, capture_output=True, timeout=PROBE_TIMEOUT_S, check=False).stdout)
-    except (OSError, subprocess.TimeoutExpired):
+    except OSError, subprocess.TimeoutExpired:
         return False

@@ -1,7 +1,5 @@
 """Removes secrets from this process's command line, which `ps` shows to all users."""
 
-from __future__ import annotations
-
 import re
 from contextlib import suppress
 from pathlib import Path

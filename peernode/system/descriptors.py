@@ -1,7 +1,5 @@
 """Operations on bare file descriptors."""
 
-from __future__ import annotations
-
 import errno
 import fcntl
 import os

@@ -1,7 +1,5 @@
 """Reads the size and the free space of a file system."""
 
-from __future__ import annotations
-
 import shutil
 from pathlib import Path
 from typing import NamedTuple

@@ -3,8 +3,6 @@
 `selectors` would work everywhere, but makes requests a fifth slower when they arrive one at a time.
 """
 
-from __future__ import annotations
-
 import select
 import selectors
 

@@ -1,7 +1,5 @@
 """Tunes a socket and the memory allocator for a stream of messages of about 1 MiB."""
 
-from __future__ import annotations
-
 import socket
 from contextlib import suppress
 from functools import cache

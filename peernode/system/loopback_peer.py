@@ -4,8 +4,6 @@ The request of sock_diag(7) names both ends of one connection, so the kernel ans
 table, however many sockets the machine has. The structures are those of linux/netlink.h and linux/inet_diag.h.
 """
 
-from __future__ import annotations
-
 import errno
 import os
 import socket

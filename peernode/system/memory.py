@@ -3,8 +3,6 @@
 See cgroups(7), and `mountinfo` and `statm` in proc(5).
 """
 
-from __future__ import annotations
-
 import ctypes
 import os
 import re

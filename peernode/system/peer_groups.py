@@ -3,8 +3,6 @@
 The group database cannot replace this: systemd and container runtimes give a process groups that it does not list.
 """
 
-from __future__ import annotations
-
 import ctypes
 import socket
 import struct

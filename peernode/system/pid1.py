@@ -4,8 +4,6 @@ PID 1 receives only the signals that it handles, and inherits all orphaned proce
 therefore only forwards signals and reaps children, and the actual command runs as its child.
 """
 
-from __future__ import annotations
-
 import os
 import signal
 

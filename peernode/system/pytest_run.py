@@ -6,8 +6,6 @@ and shows it in /proc. The value holds pytest's process id, and a descriptor by 
 It does not fit into a 32-bit kernel, where no process counts as marked.
 """
 
-from __future__ import annotations
-
 import os
 import resource
 import sys

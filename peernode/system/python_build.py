@@ -4,10 +4,10 @@ The interpreter limits write throughput, and how it was built changes that by a 
 """
 
 import sys
+lazy import sysconfig
 
 ADVICE = (
-    "this Python was built without optimizations; "
-    "Python 3.13 from conda-forge or uv needs up to a third less CPU"
+    "this Python was built without optimizations; one from conda-forge or uv needs up to a third less CPU"
 )
 
 
@@ -20,8 +20,6 @@ def is_slow() -> bool:
 
     A distribution's Python under /usr is assumed to be optimized, although its build settings do not show it.
     """
-    import sysconfig  # imported late, because only `status` needs it
-
     return sys.base_prefix != "/usr" and "--enable-optimizations" not in (
         sysconfig.get_config_var("CONFIG_ARGS") or ""
     )

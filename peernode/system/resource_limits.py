@@ -1,7 +1,5 @@
 """Adapts the process to its limits on open files and on address space: see getrlimit(2)."""
 
-from __future__ import annotations
-
 import ctypes
 import resource
 import sys

@@ -1,7 +1,5 @@
 """The context manager protocol for objects that have a `close` method."""
 
-from __future__ import annotations
-
 from typing import Self
 
 

@@ -3,8 +3,6 @@
 A status line starts with a `Stage`, which `service --install` reads back with `systemctl show`.
 """
 
-from __future__ import annotations
-
 import os
 import socket
 from contextlib import suppress

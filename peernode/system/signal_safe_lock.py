@@ -1,7 +1,5 @@
 """A lock that a `with` block releases even if a signal handler raises an exception just as it is acquired."""
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Callable
 
@@ -10,7 +8,7 @@ class SignalSafeLock:
     """Wraps a lock of `threading`, by default a new `RLock`, for use in `with` blocks.
 
     CPython runs signal handlers when a Python function is entered, and when a C function has returned from a call
-    instruction. Python 3.14 calls `__enter__` with such an instruction, before the block is protected, so a handler's
+    instruction. It calls `__enter__` with such an instruction, before the block is protected, so a handler's
     exception leaves a plain lock held (CPython issue 148874). Here `__enter__` is a Python function that acquires
     the lock without a call instruction, and `__exit__` is the lock's own, which runs no Python code.
     """

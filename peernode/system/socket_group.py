@@ -4,8 +4,6 @@ Like daemon_registry.py, this module uses only the standard library. method_tabl
 may call.
 """
 
-from __future__ import annotations
-
 import grp
 import os
 import socket

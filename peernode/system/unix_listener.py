@@ -1,7 +1,5 @@
 """Opens the listening Unix socket of a daemon or a tunnel."""
 
-from __future__ import annotations
-
 import os
 import socket
 import stat

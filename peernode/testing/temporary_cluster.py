@@ -1,14 +1,12 @@
 """`TemporaryCluster`: a local cluster that belongs to one process, with faults and ways to wait for their effects."""
 
-from __future__ import annotations
-
 import inspect
 import time
 from collections.abc import Callable, Iterable, Sequence
 from functools import partial
 from itertools import permutations
 from pathlib import Path
-from typing import Literal, TypeVar
+from typing import Literal
 
 from ..client import Client, Closed, PeernodeError, TimedOut
 from ..client.calls.requests import Duration, seconds
@@ -20,7 +18,6 @@ from .keeper import CLUSTER, Keeper
 
 __tracebackhide__ = True  # pytest shows the line of the test instead
 
-T = TypeVar("T")
 
 WAIT_S = 30.0
 """The default limit of a wait. It leaves a busy machine time to declare a member dead."""
@@ -166,7 +163,7 @@ class TemporaryCluster(SelfClosing):
 
     # Waiting
 
-    def wait_until(self, condition: Callable[[], T | None], timeout_s: Duration = WAIT_S) -> T:
+    def wait_until[T](self, condition: Callable[[], T | None], timeout_s: Duration = WAIT_S) -> T:
         """Call `condition` until it returns a true value, and return that value. Raises `TimedOut`.
 
         A `PeernodeError` that is `retryable` counts as false, so the condition may use a node that is recovering.
@@ -186,7 +183,7 @@ class TemporaryCluster(SelfClosing):
         began_s, limit_s = monotonic_s(), seconds(timeout_s)
         running = {node["name"]: node for node in self._cluster.nodes() if node["state"] == "running"}
 
-        def wait(condition: Callable[[], T | None], goal: str) -> T:
+        def wait[T](condition: Callable[[], T | None], goal: str) -> T:
             return _wait(condition, goal, began_s, limit_s)
 
         for one, other in permutations(running, 2):
@@ -235,7 +232,7 @@ def _names(names: Iterable[object]) -> list[str]:
     return listed
 
 
-def _wait(condition: Callable[[], T | None], goal: str, began_s: float, timeout_s: float) -> T:
+def _wait[T](condition: Callable[[], T | None], goal: str, began_s: float, timeout_s: float) -> T:
     while True:
         cause = None
         try:

@@ -3,8 +3,6 @@
 The mark of the cut is part of the data, so that it passes through nodes and programs of every version.
 """
 
-from __future__ import annotations
-
 import codecs
 
 CUT_MARK = b"\n(truncated)"

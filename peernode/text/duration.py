@@ -1,7 +1,5 @@
 """Parses durations in common formats: `90`, `1h30m`, `1.5 hours`, `PT1H`. A bare number means seconds."""
 
-from __future__ import annotations
-
 import re
 
 UNITS_MS = {

@@ -4,8 +4,6 @@
 people put a key or password where its path belongs.
 """
 
-from __future__ import annotations
-
 import os
 import re
 

@@ -1,7 +1,5 @@
 """The warning that is printed with a suggested command that grants a site access to keys."""
 
-from __future__ import annotations
-
 
 def grant_warning(level: str) -> str:
     """Return a shell comment that says when it is safe to grant a site "read" or "write" access (`level`)."""

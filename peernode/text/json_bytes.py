@@ -1,7 +1,5 @@
 """Represents byte strings in JSON: as text if they are valid UTF-8, and otherwise as base64."""
 
-from __future__ import annotations
-
 from base64 import b64encode
 from collections.abc import Mapping
 from typing import Any

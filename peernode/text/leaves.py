@@ -1,7 +1,5 @@
 """The rows of `leaf.list`, and their description in words for the command, the metrics and the dashboard."""
 
-from __future__ import annotations
-
 from typing import Literal, NotRequired, TypedDict
 
 LEAF_STATES = ("current", "behind", "away")

@@ -1,7 +1,5 @@
 """Cleans up names and addresses that were pasted from an email, a chat or a web page, and text saved by editors."""
 
-from __future__ import annotations
-
 import json
 from codecs import BOM_UTF8
 from unicodedata import normalize

@@ -1,7 +1,5 @@
 """Describes the state of a sharded keyspace, for both the command line and the daemon's diagnostics."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import TYPE_CHECKING
 

@@ -4,8 +4,6 @@ It reads ages, ISO 8601, Unix times, and what `date`, `ls`, `journalctl` and spr
 is local. Text that has two readings is refused.
 """
 
-from __future__ import annotations
-
 import re
 from contextlib import suppress
 from datetime import UTC, date, datetime, time, timedelta, timezone
@@ -76,7 +74,7 @@ def parse_time(text: str, now_ms: int) -> int:
         return max(0, _parse_calendar_time(text, now_ms))
     except InvalidTime:
         raise
-    except (ValueError, OverflowError):
+    except ValueError, OverflowError:
         raise InvalidTime(f"is not a time; {EXAMPLES}") from None
 
 

@@ -4,8 +4,6 @@ Unlike `click.progressbar`, the bar suits a process that keeps running: it appea
 while, its total may change, and it leaves nothing behind in the output.
 """
 
-from __future__ import annotations
-
 import os
 import sys
 import time

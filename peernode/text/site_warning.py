@@ -1,7 +1,5 @@
 """The warning of a member's `health` and `doctor` about sites that have had a problem for long."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 from .leaves import Leaf

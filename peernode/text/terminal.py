@@ -5,7 +5,7 @@ code points, such as a base and its combining marks, the two halves of a flag, o
 `wcwidth` knows the rules. It is slow to import, so ASCII text does without it.
 """
 
-from __future__ import annotations
+lazy import wcwidth
 
 ALLOWED_UNPRINTABLE = "\u200c\u200d\u3000"
 """Characters that `str.isprintable` rejects, but that emoji and ordinary text in some scripts need."""
@@ -24,8 +24,6 @@ def display_width(text: str) -> int:
     """Return the number of terminal columns that a line of text occupies."""
     if text.isascii():
         return len(text)
-    import wcwidth
-
     return wcwidth.width(text, control_codes="ignore")
 
 
@@ -39,8 +37,6 @@ def truncate(text: str, width: int) -> str:
         return text
     if text.isascii():
         return text[: max(width - 1, 0)] + "…"
-    import wcwidth
-
     prefix, remaining = [], width - 1
     for grapheme in wcwidth.iter_graphemes(text):
         remaining -= display_width(grapheme)

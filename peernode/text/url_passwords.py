@@ -1,7 +1,5 @@
 """Finds the passwords of URLs in a text, so that they can be kept out of messages and public files."""
 
-from __future__ import annotations
-
 import re
 
 URL_PASSWORD = re.compile(r"(://[^:/\[\s]*):(?!\d+[/?#,\s])(?:\S*|[^/]*)(?=@)|([?&](?:ssl)?password=)[^&]*")

@@ -1,7 +1,5 @@
 """Decides whether a change of a user needs a new row, is in effect already, or must be refused."""
 
-from __future__ import annotations
-
 from ..errors import RequestError
 from ..limits import ACCESS_ROWS_MAX, USER_CREDENTIALS_MAX, USER_GRANTS_MAX
 from .directory import RowIds, User, UserDirectory

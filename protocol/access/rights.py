@@ -5,8 +5,6 @@ prefix, so one rule covers single keys, scans and watches, and a range is allowe
 only add permissions. The decision never depends on stored data, so a refusal does not reveal whether a key exists.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from enum import IntEnum, StrEnum
 from shlex import quote

@@ -1,7 +1,5 @@
 """Lets a node learn at once which peers hold its writes, although it has pushed them without asking for an ack."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 
 from ..core.component import Component, MessageHandler

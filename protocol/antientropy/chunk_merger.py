@@ -5,8 +5,6 @@ manifest, reconcile.py applies that first. Otherwise it is complete, and this no
 entry was deferred.
 """
 
-from __future__ import annotations
-
 from ..config import Config
 from ..core.effects import EntriesFetched, Synced
 from ..core.rows import Entry

@@ -6,8 +6,6 @@ be queued behind it. A congested network can also deliver nothing for a while, s
 previous one took. A chunk that arrives after a timeout shows that the timeout was too short.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from ..limits import SYNC_TIMEOUT_FACTOR_MAX

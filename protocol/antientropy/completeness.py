@@ -8,8 +8,6 @@ heads. A store falls behind when it has not reached a sample after `Config.behin
 reaches one in half of that time. A steady lag near the limit therefore does not make the state flap.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from math import inf
 

@@ -1,7 +1,5 @@
 """Spaces out the repetitions of sync sessions whose entries a store could not apply yet."""
 
-from __future__ import annotations
-
 from math import inf
 
 from ..config import Config

@@ -13,8 +13,6 @@ then, a request with several writes skips one timestamp (savepoint.py). A burst 
 timestamp is treated as if it contained a value.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from itertools import islice
 

@@ -16,8 +16,6 @@ split over several chunks (see kv/counters/torn.py). A mark keeps that fact afte
 A session of one chunk is atomic, and needs no mark.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Mapping
 from math import inf
 from typing import Protocol

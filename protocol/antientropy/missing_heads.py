@@ -1,7 +1,5 @@
 """Tracks the heads that peers have announced and this store has not reached, and decides when to pull them."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Mapping
 from math import inf
 

@@ -5,8 +5,6 @@ instead, its sender has lost the entry without a trace. After a delete, it would
 (pre_horizon.py).
 """
 
-from __future__ import annotations
-
 from ..collections.layout import is_header
 from ..core.rows import Entry
 from ..keyspaces.index import Keyspaces

@@ -1,7 +1,5 @@
 """What the peers of a store have announced that they hold."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 
 from ..errors import CloseReason, ProtocolViolation

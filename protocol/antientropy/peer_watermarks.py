@@ -6,8 +6,6 @@ member had it and has since deleted or expired it. A later value is new to the m
 early side, so in doubt the value survives.
 """
 
-from __future__ import annotations
-
 from ..config import Config
 from ..core.component import Component
 from ..core.rows import RecordRow

@@ -38,8 +38,6 @@ an increment row that no version vector covers, even if another node has rewritt
 Apart from these rules, a pre-horizon tombstone simply counts as purged.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from msgspec.structs import replace

@@ -1,7 +1,5 @@
 """The receiver's state for sync sessions: queued, running and interrupted ones."""
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Mapping
 from itertools import islice

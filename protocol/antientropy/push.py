@@ -7,8 +7,6 @@ A batch is merged even beyond such a gap, unless it changes a counter, whose val
 an *early* batch is kept until the gap has closed. If it were discarded, it would open the next gap.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Mapping
 from typing import NamedTuple
 

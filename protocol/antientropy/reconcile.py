@@ -27,8 +27,6 @@ A damaged sender may cover a write of which it has no trace. An entry therefore 
 lost, or lists an older write of that key (older_writes.py). Divergence repair then returns the entry to the sender.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from itertools import takewhile

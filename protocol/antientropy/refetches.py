@@ -9,8 +9,6 @@ A new member is not exempt. It may have copied a store that lacked an entry, or 
 each re-fetch lists the entries that its receiver holds, so that only the others are transferred.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left
 from collections.abc import Iterable
 

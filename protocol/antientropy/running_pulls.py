@@ -13,8 +13,6 @@ No other session runs during a snapshot, or while entries are removed because a 
 (reconcile.py).
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from math import inf
 

@@ -4,8 +4,6 @@ A session waits until the last rows of the previous one are durable, and while a
 running_pulls.py decides which sessions may run side by side.
 """
 
-from __future__ import annotations
-
 from ..config import Config
 from ..core.durability_queue import AwaitedCommit
 from ..core.turn import Turn

@@ -1,7 +1,5 @@
 """Keeps a store from fetching the same entries over and over while its disk cannot take them."""
 
-from __future__ import annotations
-
 from math import inf
 
 from ..config import Config

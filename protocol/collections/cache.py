@@ -11,8 +11,6 @@ most `COLLECTION_CACHE_BYTES_MAX`. A node with little memory keeps fewer small v
 commands depend on their indexes and those take long to load.
 """
 
-from __future__ import annotations
-
 from collections import OrderedDict, deque
 from itertools import count
 

@@ -8,8 +8,6 @@ become a delete of the rows that precede it. So the entries are rewritten in the
 and the embedded timestamps are replaced too.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left, insort
 from collections.abc import Callable
 

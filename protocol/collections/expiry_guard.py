@@ -9,8 +9,6 @@ The doubt ends when the author shows our time, stops or is removed, and at the l
 passed on the monotonic clock.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 from ..core.component import Component

@@ -25,8 +25,6 @@ for *pre-horizon* entries, which are incoming entries that a purged tombstone ma
   created after a purged delete.
 """
 
-from __future__ import annotations
-
 from contextlib import suppress
 from itertools import islice
 from typing import Protocol

@@ -1,7 +1,5 @@
 """The in-memory index of one collection, for commands that need a count, an order or a random member."""
 
-from __future__ import annotations
-
 from bisect import bisect_left, insort
 from collections.abc import ItemsView, Iterator, KeysView, Mapping, Sequence, ValuesView
 from heapq import heapify, heappop, heappush

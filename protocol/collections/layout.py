@@ -17,8 +17,6 @@ position at which the member was first added. A hash field's TTL is the `expires
 `written` from the member that was newest when the TTL was set (see ttl.py).
 """
 
-from __future__ import annotations
-
 from enum import IntEnum
 from functools import lru_cache
 from hashlib import blake2b

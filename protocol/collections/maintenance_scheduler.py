@@ -11,8 +11,6 @@ are bounded and in memory, so a slow scan of the store finds the keys that a res
 queue has dropped.
 """
 
-from __future__ import annotations
-
 from collections import OrderedDict
 from contextlib import suppress
 from heapq import heappop, heappush

@@ -5,8 +5,6 @@ it: a process that was suspended for an hour resumes with all its links. Members
 towards the cluster size, because they may be serving clients on the other side of a partition.
 """
 
-from __future__ import annotations
-
 from math import inf
 
 from ..antientropy.receiver import SyncReceiver

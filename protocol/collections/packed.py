@@ -4,8 +4,6 @@ Packed values stay readable, and the first write converts one to rows (see write
 other than Redis clients see a collection. It consists of 8 magic bytes and a MessagePack map from names to fields.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 
 import msgspec

@@ -6,8 +6,6 @@ result is cached until enough of them have been replaced. Recently rendered larg
 commit, because all watchers and readers of a key request the same value.
 """
 
-from __future__ import annotations
-
 from hashlib import blake2b
 from operator import attrgetter
 from typing import NamedTuple

@@ -18,8 +18,6 @@ Every node applies the same rules to the same entries, so nodes that have conver
 Reading a corrupt row raises `CorruptRow`. Such a row is never mistaken for an absent member.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from itertools import chain, islice
 

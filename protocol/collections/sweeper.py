@@ -13,8 +13,6 @@ deadline is older than the tombstone retention period, and until it has a majori
 isolated node cannot expire, say, a login session whose TTL the other nodes have refreshed.
 """
 
-from __future__ import annotations
-
 from ..clock import ClusterTime
 from ..core.rows import Entry
 from ..core.turn import Turn

@@ -22,8 +22,6 @@ collection ended, it applies to both. A collection's first TTL can also displace
 node has not seen for ten minutes.
 """
 
-from __future__ import annotations
-
 from ..clock import COUNTER_BITS
 from ..core.rows import Entry
 from ..core.turn import Turn

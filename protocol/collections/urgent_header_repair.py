@@ -11,8 +11,6 @@ It also does so for the rows that a leaf has uploaded and that are live under a 
 otherwise be told that the collection is gone.
 """
 
-from __future__ import annotations
-
 from contextlib import suppress
 
 from ..antientropy.write_readiness import Readiness

@@ -4,8 +4,6 @@ These operations consult the member rows, because a collection's header does not
 lag behind rows from other nodes.
 """
 
-from __future__ import annotations
-
 from msgspec.structs import replace
 
 from ..core.rows import Entry

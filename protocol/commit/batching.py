@@ -6,8 +6,6 @@ same key. Of several writes to one key, only the last is stored. The earlier one
 had been visible for a moment, so two writers of a key never receive the same version.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 
 from ..limits import TXN_BYTES_MAX, TXN_OPS_MAX

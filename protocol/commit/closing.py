@@ -10,8 +10,6 @@ A voter that is asked raises its own floor too, so that it can contradict anothe
 reports the key as deleted.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import NamedTuple
 

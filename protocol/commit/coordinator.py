@@ -17,8 +17,6 @@ Checks are first evaluated against the local replica, which saves a quorum read.
 reveal that. A check is reported as failed only after a quorum read.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import TYPE_CHECKING
 

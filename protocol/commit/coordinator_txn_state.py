@@ -1,7 +1,5 @@
 """The coordinator's state for one attempt to commit a transaction: its votes and its outcome."""
 
-from __future__ import annotations
-
 import msgspec
 
 from ..keyspaces.primary_lease_record import LEASE_KEY

@@ -8,8 +8,6 @@ reads proceed, and handles the outcome when the values arrive, or after a timeou
 Until then the transaction is in doubt for all other purposes, and on disk. A crash loses nothing but a message.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from ..config import Config

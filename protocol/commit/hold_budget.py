@@ -4,8 +4,6 @@ Holds may use the first half of a transaction's timeout. An attempt is refusable
 within that half, so the other half is always left for attempts that no hold can stop.
 """
 
-from __future__ import annotations
-
 from .coordinator_txn_state import ActiveTask, Attempt
 from .outbox import StepOutbox
 

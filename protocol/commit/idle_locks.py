@@ -8,8 +8,6 @@ absent key, a token that lags its commit by that age or more is raised to the ti
 therefore exceeds the tokens of all deleted keys, whatever the clocks show.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from itertools import islice
 

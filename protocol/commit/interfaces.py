@@ -1,7 +1,5 @@
 """The interfaces through which transactions use the node: committed values, voter sets and timers."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from heapq import heappop, heappush
 from math import floor, inf

@@ -5,18 +5,13 @@ retry. A key stays held until its transaction's outcome is on its way to the vot
 with the outcome that releases the lock. Only transactions of different nodes still contend on the voters.
 """
 
-from __future__ import annotations
-
 from collections import OrderedDict
 from collections.abc import Callable, Iterable
-from typing import Generic, TypeVar
 
 from ..types import FullKey
 
-T = TypeVar("T")
 
-
-class KeyQueue(Generic[T]):
+class KeyQueue[T]:
     """Per-key FIFO queues of tasks that wait for a held key. A task is in one queue at a time."""
 
     def __init__(self) -> None:

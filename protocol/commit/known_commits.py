@@ -1,7 +1,5 @@
 """The committed writes that a voter knows of: those in its replica, and those whose values are still on their way."""
 
-from __future__ import annotations
-
 from ..clock import is_floor
 from ..types import FullKey
 from .interfaces import CommittedStore, UnreadableEntry

@@ -1,7 +1,5 @@
 """The stored form of a distributed lock, which is a key of the keyspace `locks`."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from typing import Annotated
 

@@ -3,8 +3,6 @@
 The messages are hints. They are neither stored nor relayed, and no grant depends on them for its safety.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Annotated
 

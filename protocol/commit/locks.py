@@ -4,8 +4,6 @@ Waiting for a lock is implemented in voter.py. Once a transaction is known to ha
 even if the replica still lacks its values. The table then supplies those values instead (early_outcomes.py).
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 from ..types import FullKey

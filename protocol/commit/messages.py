@@ -4,8 +4,6 @@ All steps that one turn produces for a peer are sent as one `Steps` message, und
 same steps share that message.
 """
 
-from __future__ import annotations
-
 from typing import Annotated, Literal
 
 import msgspec

@@ -11,8 +11,6 @@ A voter that has lost its store never responds to the query. But such a voter ge
 can determine whether the transaction can still commit. The current epoch's voters are therefore queried too.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from ..core.turn import Turn

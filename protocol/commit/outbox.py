@@ -5,8 +5,6 @@ A step that reports stored state, such as a vote or a promise, is sent only once
 that it could still lose.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 
 from ..core.durability_queue import DurabilityQueue

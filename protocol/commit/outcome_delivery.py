@@ -10,8 +10,6 @@ may be permanently dead. The coordinator therefore also delivers outcomes that o
 ends their wait.
 """
 
-from __future__ import annotations
-
 from collections import OrderedDict
 from collections.abc import Callable, Iterable, Set
 from typing import NamedTuple

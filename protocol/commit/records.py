@@ -4,8 +4,6 @@ A record exists from the first vote or promise until every node that could reque
 record of a committed transaction with a request id is kept for as long as the client may retry that request.
 """
 
-from __future__ import annotations
-
 from collections import OrderedDict
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from math import inf

@@ -17,8 +17,6 @@ If a group's voters have been replaced, the new voters are queried too. They hav
 when a majority of the old voters is lost.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import TYPE_CHECKING
 

@@ -7,8 +7,6 @@ transactions up by the first part, and the coordinator compares the second.
 An id stays as the client sent it while a member lacks `SEALED_IDS_SINCE`, because that member would not recognize it.
 """
 
-from __future__ import annotations
-
 from ..request_digests import DIGEST_BYTES, digest_of
 from .request_types import TxnTask
 

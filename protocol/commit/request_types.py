@@ -1,7 +1,5 @@
 """The transaction, read and status requests that this package accepts, and their results."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Literal
 

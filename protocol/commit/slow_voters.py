@@ -5,8 +5,6 @@ votes before it starts ballot 1. Waiting for a voter that always misses that dea
 This never affects safety.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Set
 
 from ..types import NodeId

@@ -5,8 +5,6 @@ pending attempts. The query therefore goes to all connected members (scatter-gat
 time are omitted from the result.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 
 from ..core.effects import Reply

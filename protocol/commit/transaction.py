@@ -7,8 +7,6 @@ key. A key's timestamps therefore increase in commit order, and its newest entry
 commit.
 """
 
-from __future__ import annotations
-
 from typing import Annotated, NamedTuple
 
 import msgspec
@@ -48,7 +46,7 @@ class TxnId(NamedTuple):
         try:
             node, run, counter = text.split(".")
             return msgspec.convert((parse_node_id(node), int(run, 16), int(counter, 16)), cls)
-        except (ValueError, msgspec.ValidationError):
+        except ValueError, msgspec.ValidationError:
             return None
 
 

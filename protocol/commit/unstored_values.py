@@ -12,8 +12,6 @@ under other sequence numbers. The same holds for the values of a quorum read. Tw
    the writer, or with all remaining members if the writer was removed from the cluster.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from functools import partial
 from math import inf

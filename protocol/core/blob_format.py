@@ -5,11 +5,11 @@ and is itself stored as a chunk. A *reference* has the hash of that list, and a 
 names the blob. The signature of the message that carries the value therefore covers every byte of the blob.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 from struct import Struct
 from typing import NamedTuple
+
+lazy from blake3 import blake3
 
 from ..limits import CHUNK_BYTES_MAX
 
@@ -45,8 +45,6 @@ class BlobRef(NamedTuple):
 
 
 def chunk_of(data: bytes) -> Chunk:
-    from blake3 import blake3  # imported late: an idle node does not need it, and PyPy lacks it
-
     return Chunk(blake3(data).digest(), len(data))
 
 

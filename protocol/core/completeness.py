@@ -1,7 +1,5 @@
 """The states that say how complete a store is. docs/reference/readiness.md explains what each one permits."""
 
-from __future__ import annotations
-
 from enum import IntEnum
 
 import msgspec

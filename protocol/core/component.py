@@ -3,8 +3,6 @@
 A component overrides only the methods that it needs. `ComponentSet` calls them, in the order of wiring.py.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from math import inf
 from typing import TYPE_CHECKING, Any

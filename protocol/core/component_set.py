@@ -1,7 +1,5 @@
 """Dispatches inputs, peer messages and hooks to the components of a node, or of one shard replica."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Sequence
 from inspect import getattr_static
 from operator import attrgetter
@@ -53,7 +51,7 @@ class ComponentSet:
         return latest_s
 
 
-def _broadcast(
+def _broadcast[*Arguments](
     components: Iterable[Component], hook: Callable[[Component, *Arguments], None]
 ) -> Callable[[*Arguments], None]:
     """Return a function that calls `hook`, a method of `Component`, on each component whose class overrides it."""

@@ -3,8 +3,6 @@
 The runtime measures it (runtime/disk_health.py), and reports each change to the core with the input `DiskChecked`.
 """
 
-from __future__ import annotations
-
 from functools import cached_property
 from math import inf
 

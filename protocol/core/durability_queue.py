@@ -1,17 +1,12 @@
 """Holds back results, such as replies, until the staged rows that they depend on are durable."""
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Iterable
-from typing import Generic, TypeVar
 
 from ..types import CommitNumber
 
-T = TypeVar("T")
 
-
-class DurabilityQueue(Generic[T]):
+class DurabilityQueue[T]:
     """A FIFO queue in which each item waits for the last commit that was staged when the item was added."""
 
     def __init__(self) -> None:

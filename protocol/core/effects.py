@@ -4,8 +4,6 @@ An effect that only one component emits is defined with that component. The runt
 and may drop or delay only `Send`. The rows of one `Stage` are stored atomically.
 """
 
-from __future__ import annotations
-
 from enum import StrEnum
 
 import msgspec

@@ -3,8 +3,6 @@
 Each is repeated for a while, because heartbeats can be lost.
 """
 
-from __future__ import annotations
-
 from math import inf
 
 from ..types import NodeId

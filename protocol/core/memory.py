@@ -7,17 +7,13 @@ Caches use a *pool*, which evicts across stores. Queues, whose items cannot be e
 Besides these limits, an empty replica takes about 60 KB, and its digest buckets grow by about as much when it fills.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable
-from typing import TypeVar, cast
+from typing import cast
 
 from ..config import CacheSizes
 from .component import Component
 from .turn import Turn
-
-T = TypeVar("T")
 
 
 class NodeMemory:
@@ -65,7 +61,7 @@ class StoreMemory(Component):
         self._quotas: list[Quota] = []
         self._releases: list[Callable[[], None]] = []
 
-    def pool(self, pool_type: type[T], release: Callable[[], None] | None = None) -> T:
+    def pool[T](self, pool_type: type[T], release: Callable[[], None] | None = None) -> T:
         """Return the node's only instance of `pool_type`. `release` is called when this store is closed."""
         if pool_type not in self.node.pools:
             self.node.pools[pool_type] = pool_type()

@@ -3,8 +3,6 @@
 The effect `Stage` carries them to the runtime, and the `Store` interface reads them back.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left
 from collections.abc import Iterator
 

@@ -1,15 +1,9 @@
 """Keeps a metadata row up to date with state in memory, without causing commits of its own."""
 
-from __future__ import annotations
-
-from typing import TypeVar
-
 import msgspec
 
 from .rows import MetaRow
 from .turn import Turn
-
-T = TypeVar("T")
 
 
 class StoredState:
@@ -24,10 +18,10 @@ class StoredState:
         self.is_outdated = self._was_staged = False
 
     @staticmethod
-    def decode(stored: bytes | None, kind: type[list[T]]) -> list[T]:
+    def decode[T](stored: bytes | None, kind: type[list[T]]) -> list[T]:
         return msgspec.msgpack.decode(stored, type=kind) if stored else []
 
-    def stage(self, turn: Turn, items: list[T]) -> None:
+    def stage[T](self, turn: Turn, items: list[T]) -> None:
         self.is_outdated, self._was_staged = False, True
         turn.stage(MetaRow(self._name, msgspec.msgpack.encode(items)), can_wait=True)
 

@@ -1,7 +1,5 @@
 """A turn: the handling of one batch of inputs, during which components accumulate rows and effects."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 import msgspec

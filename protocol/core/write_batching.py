@@ -6,8 +6,6 @@ that needs a delayed row calls `Turn.flush_now`. Rows that a crash loses in the 
 votes.
 """
 
-from __future__ import annotations
-
 from math import inf
 
 from .effects import Stage

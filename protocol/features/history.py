@@ -1,7 +1,5 @@
 """Makes, trims and erases records of the history of keys. No record makes a write fail."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterable, Mapping
 from functools import partial

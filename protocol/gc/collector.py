@@ -7,8 +7,6 @@ replica/gc_horizon.py). Keyspaces with voters have a further condition (voted_to
 A tombstone's age counts from its timestamp or its expiry, whichever is later.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 from itertools import islice
 from math import inf

@@ -5,8 +5,6 @@ has failed or a peer has diverged, and while the row digest is unknown.
 Until a scrub has computed the buckets, a repair of divergence compares whole groups of them.
 """
 
-from __future__ import annotations
-
 from msgspec.structs import replace
 
 from ..clock import ClusterTime

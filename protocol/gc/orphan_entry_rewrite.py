@@ -5,8 +5,6 @@ could remove them, and their tombstones could not be purged. A node that holds t
 own origin.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from itertools import islice
 

@@ -21,8 +21,6 @@ provenance.
 chain proves or raise `ProtocolViolation` (NOT_A_MEMBER).
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from datetime import UTC, datetime
 from functools import lru_cache

@@ -5,8 +5,6 @@ inviter that never connects, so the handshake needs no special case. Retiring a 
 that inviter (see membership/admission/revocation.py).
 """
 
-from __future__ import annotations
-
 from base64 import b32decode, b32encode
 from hashlib import sha256
 from typing import Annotated

@@ -1,7 +1,5 @@
 """Node keys. An Ed25519 key pair is a node's identity, and the public key is its node id."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from itertools import chain, pairwise
 

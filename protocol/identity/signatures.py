@@ -6,8 +6,6 @@ point as the key, for example, one signature is valid for many messages.
 An idle node spends most of its CPU time on signatures, so they use libsodium, which takes half the time of OpenSSL.
 """
 
-from __future__ import annotations
-
 from functools import lru_cache
 
 from nacl.bindings import crypto_sign_open

@@ -15,8 +15,6 @@ may repeat its use of a ticket, and gets identical certificates. Only a joiner t
 ticket has expired or is used up.
 """
 
-from __future__ import annotations
-
 import hmac
 import re
 from base64 import b32decode, b32encode

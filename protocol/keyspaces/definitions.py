@@ -14,8 +14,6 @@ of the local replica accept an id in place of a name, so the data of a dropped k
 A definition lists the voters of the first epoch. epochs.py tracks later voters.
 """
 
-from __future__ import annotations
-
 from collections.abc import Container, Iterable
 from functools import lru_cache
 from hashlib import blake2b

@@ -6,8 +6,6 @@ forced it after a majority of them was permanently lost. These entries are in th
 to every member. They are never deleted, because a transaction is always completed by the voters of its own epoch.
 """
 
-from __future__ import annotations
-
 import msgspec
 
 from ..errors import try_decode

@@ -4,8 +4,6 @@ The replica passes each durable entry of the system keyspace to `Keyspaces.apply
 that is not on disk. definitions.py describes the entries, and what a name with no definition or with several means.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from shlex import quote
 

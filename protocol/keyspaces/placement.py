@@ -1,7 +1,5 @@
 """The fixed parameters of a sharded keyspace, and the mapping from keys to shards."""
 
-from __future__ import annotations
-
 from binascii import crc_hqx
 from collections.abc import Iterable
 from typing import Annotated, Literal

@@ -4,8 +4,6 @@ The lease is a row of the keyspace itself, under a key that clients can neither 
 is the fencing token (see primary/failover.py).
 """
 
-from __future__ import annotations
-
 from typing import Annotated
 
 import msgspec

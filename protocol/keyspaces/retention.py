@@ -3,8 +3,6 @@
 A rule is a row of the system keyspace. It names its keyspace, so that it can be set before that is created.
 """
 
-from __future__ import annotations
-
 from ..errors import try_decode
 from .definitions import INTERNAL_KEY_PREFIX
 

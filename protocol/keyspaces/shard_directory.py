@@ -5,8 +5,6 @@ replica is dropped only after a handoff (sharding/replicas/handoff.py). Placemen
 Neither does the row with which an operator purges a keyspace, because it is never revoked.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from enum import IntEnum
 from typing import Annotated

@@ -4,8 +4,6 @@ A voter is identified by a member and its store. A member that lost its disk, or
 lost its Paxos promises, and therefore no longer counts as the same voter.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from typing import Annotated
 

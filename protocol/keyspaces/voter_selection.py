@@ -4,8 +4,6 @@ A witness (a voter without a full replica) is chosen only if there are too few f
 majority, so every commit reaches a node that can serve it. A member on a metered link is the last choice.
 """
 
-from __future__ import annotations
-
 from ..errors import RequestError
 from .voter_identity import VoterCandidate, VoterId, check_voters
 

@@ -1,7 +1,5 @@
 """Finds the blobs that entries name, including the values inside sibling rows."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 from ..core.blob_format import BlobRef, reference_in

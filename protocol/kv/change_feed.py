@@ -5,8 +5,6 @@ feed is recorded only while there are watchers, and its size is bounded. A watch
 instead.
 """
 
-from __future__ import annotations
-
 from collections import OrderedDict, deque
 
 from ..collections.packed_view import PackedRenderer

@@ -1,7 +1,5 @@
 """The items of the change feed, and the interface of the watchers that read them."""
 
-from __future__ import annotations
-
 from collections.abc import Hashable
 from typing import Protocol
 

@@ -5,8 +5,6 @@ converge no matter which one deletes first, and no later write is undone. The re
 any others.
 """
 
-from __future__ import annotations
-
 from itertools import islice
 
 from ..clock import timestamp_ms

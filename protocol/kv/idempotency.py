@@ -6,8 +6,6 @@ A response is stored in the same commit as its write. Its age is measured in clu
 may be adjusted between a request and its retry.
 """
 
-from __future__ import annotations
-
 import zlib
 from collections import OrderedDict
 from heapq import heapify, heappop, heappush

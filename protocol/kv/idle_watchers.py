@@ -5,8 +5,6 @@ everything that it skipped and continues at that change. It therefore cannot fal
 is idle, however much else is written.
 """
 
-from __future__ import annotations
-
 from ..prefix_index import PrefixIndex
 from ..replica.store import Origin
 from ..replica.vector_checkpoints import VectorCheckpoints, is_checkpoint

@@ -1,7 +1,5 @@
 """The last step of a set or a delete in an `lww` keyspace, after the request has been validated."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from ..core.rows import Entry

@@ -4,8 +4,6 @@ Requests whose result depends on the stored data also wait briefly for the first
 within milliseconds. All requests wait for a clock repair that takes several commits (recovery/clock_repair.py).
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Mapping
 from functools import partial

@@ -5,8 +5,6 @@ adds a member writes a header without a deadline. If that header reaches another
 there, the old members expire without any entry that would report it.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from contextlib import suppress
 

@@ -1,7 +1,5 @@
 """Maps an internal row of a counter, a key with siblings or a collection to the user key that it belongs to."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 from ..collections.layout import PREFIX_BYTES, CollectionKind, is_ttl_command, owner_of, row_kind

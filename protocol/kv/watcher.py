@@ -14,8 +14,6 @@ Duplicates are possible for entries that arrived beyond a gap in an origin's seq
 another node, for entries that the new node receives later.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from contextlib import suppress
 from typing import Any, Literal

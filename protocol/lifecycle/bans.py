@@ -7,8 +7,6 @@ A ban lists the secrets in use and the nodes that they had admitted, so no clock
 Clocks matter only for a secret that no member had used yet: its certificate says when it was created.
 """
 
-from __future__ import annotations
-
 from ..config import Config
 from ..identity.certificates import created_ms_of, secret_of
 from ..membership.admission.revocation import BanStatement, Revocations, Revoked

@@ -8,8 +8,6 @@ accepts the ticket until it expires.
 Uses outlive their ticket, because a client keeps its access, and an operator needs its id to revoke it.
 """
 
-from __future__ import annotations
-
 import msgspec
 
 from ..clock import timestamp_ms

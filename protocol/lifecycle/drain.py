@@ -4,8 +4,6 @@ the disk and all linked peers have this node's writes, and then announces the le
 membership/leave_acks.py then waits for the announcement to be acknowledged.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from math import inf
 from typing import Protocol

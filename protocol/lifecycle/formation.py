@@ -14,8 +14,6 @@ has heard of an existing cluster thus tells the others before they count it, and
 behind is not counted. A witness never uses the second rule, because no member could complete a sync from it.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 
 from msgspec.structs import replace

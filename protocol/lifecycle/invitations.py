@@ -4,8 +4,6 @@ A ticket's secret is never stored. Tickets are replicated, so any member can red
 response to a change also waits briefly for the connected members, so that the change outlives this node.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from hashlib import sha256
 

@@ -7,8 +7,6 @@ The public aliases of members are dialed like seeds, because a node that was adm
 moved, has no seed of its own that leads to the hub.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 
 from ..core.component import Component, InputHandler
@@ -104,7 +102,7 @@ class KnownPeers(Component):
     def on_durable(self, turn: Turn, commit_number: CommitNumber) -> None:
         members = self._membership.table.members
         self._has_stored_member = bool(members) and (
-            self._has_stored_member or not members.keys().isdisjoint(self._store.records(MEMBER_RECORD))
+            self._has_stored_member or not self._store.records(MEMBER_RECORD).keys().isdisjoint(members)
         )
 
     def end_turn(self, turn: Turn) -> None:

@@ -12,8 +12,6 @@ duration in the system keyspace, and does so again when nothing remains. This in
 credential later, or were stopped.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from math import inf
 from struct import Struct

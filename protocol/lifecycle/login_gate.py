@@ -9,8 +9,6 @@ Nothing else loses a revocation. Clock repair and the rewriting by a witness kee
 and `restore` neither read nor write access rows, and with `--identity` their result is a copied data directory.
 """
 
-from __future__ import annotations
-
 from math import inf
 
 from ..access.directory import DAMAGED_USERS

@@ -9,8 +9,6 @@ records a use, waits until its peers have acknowledged it, and checks the order 
 uses that those peers recorded concurrently. During a partition, each side counts only its own uses.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from hashlib import sha256
 

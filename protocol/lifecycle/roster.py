@@ -14,8 +14,6 @@ nodes keep counting, or the failure of all sites would raise no alarm. If the fi
 been running all along, they subtract the time that they were alone.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Mapping
 from math import inf
 from typing import NamedTuple

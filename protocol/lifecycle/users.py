@@ -4,8 +4,6 @@ The directory indexes only durable rows. A change therefore waits while an earli
 credential is staged, so that pipelined requests behave as if each had waited for the previous response.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Mapping
 

@@ -3,8 +3,6 @@
 The checks cover message rate, protocol version, author and order. None of them verifies a signature.
 """
 
-from __future__ import annotations
-
 from math import inf
 
 import msgspec

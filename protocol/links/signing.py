@@ -1,7 +1,5 @@
 """Turns outgoing messages into frames: assigns each its sequence number within its stream, and signs it."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection
 
 from ..core.effects import Disconnect, Effect, Send

@@ -1,7 +1,5 @@
 """Verifies incoming envelopes (version, cluster, order, author and signature) before their messages are handled."""
 
-from __future__ import annotations
-
 import msgspec
 
 from ..config import Config

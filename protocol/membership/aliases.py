@@ -5,8 +5,6 @@ seed, and fails to probe its advertised address, tells it the address that works
 that *alias* in its record, so that every node can put it into tickets, and dial it if it is public.
 """
 
-from __future__ import annotations
-
 from ipaddress import ip_address, ip_network
 
 from ..core.effects import DialOutcome

@@ -4,8 +4,6 @@ Every heartbeat carries the table's hash, even while thousands of members publis
 that have changed are therefore rebuilt.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from hashlib import blake2b
 

@@ -1,7 +1,5 @@
 """The last step of a graceful leave: waits, up to a timeout, until reachable members acknowledge the announcement."""
 
-from __future__ import annotations
-
 import msgspec
 
 from ..core.effects import Shutdown

@@ -10,8 +10,6 @@ decide member states, and detector/ring_quorum.py does so in large clusters. A n
 waiting for the next regular heartbeat. heartbeats/sender.py decides how often each link carries one.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 from math import inf
 from typing import TYPE_CHECKING

@@ -10,8 +10,6 @@ itself. The owner publishes the shortest such timeout in its member record, and 
 network profile.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 from math import inf
 

@@ -3,8 +3,6 @@
 detector/quorum.py describes the state transitions.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from enum import StrEnum
 from math import inf

@@ -9,8 +9,6 @@ A sync also lists the forgotten members, since a table can differ by a record th
 sync that changes neither table is repeated with exponential backoff.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from math import inf
 

@@ -4,8 +4,6 @@ A runtime change survives restarts. It is discarded only when the node is starte
 because that value is the more recent decision. A change is published only after it is durable.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 from itertools import islice
 

@@ -1,7 +1,5 @@
 """Publishes in this node's member record why it cannot vote, so that other members do not count on its vote."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 
 from ..core.component import Component, InputHandler

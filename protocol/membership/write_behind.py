@@ -4,15 +4,10 @@ No request waits for these records to be durable. After a commit fails on a full
 after a delay.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
-from typing import Generic, TypeVar
-
-K = TypeVar("K")
 
 
-class DirtySet(Generic[K]):
+class DirtySet[K]:
     """The keys of in-memory records that have changed since they were last submitted to the store."""
 
     def __init__(self, retry_delay_s: float) -> None:

@@ -10,8 +10,6 @@ cases the node waits, across restarts, until a sync session from a complete stor
 `peernode sync skip`. A copy also stops waiting once it has compared with all members (antientropy/completeness.py).
 """
 
-from __future__ import annotations
-
 from enum import Enum
 from math import inf
 

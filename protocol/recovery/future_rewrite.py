@@ -5,8 +5,6 @@ steps therefore read all of this node's entries, and note the position of each r
 bytes of memory for each. The later steps read those entries again, and rewrite them.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 
 import msgspec

@@ -1,7 +1,5 @@
 """Decides when the clocks have shown that this node's timestamps are in the future (see ttl_mover.py)."""
 
-from __future__ import annotations
-
 from math import inf
 
 from ..clock import AHEAD_MAX_MS, JUMP_HOLD_S, ClusterTime

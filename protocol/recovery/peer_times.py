@@ -5,8 +5,6 @@ its TTLs are right here. A member without a direct link shows nothing, and the l
 alive.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from ..clock import AHEAD_MAX_MS, ClusterTime

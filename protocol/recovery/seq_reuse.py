@@ -12,8 +12,6 @@ delete's sequence number. After each re-fetch the node therefore pulls from that
 lowered to where this run began.
 """
 
-from __future__ import annotations
-
 from msgspec.structs import replace
 
 from ..core.rows import Entry

@@ -1,7 +1,5 @@
 """The interface through which replication learns which entries must reach a peer together."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from typing import Protocol
 

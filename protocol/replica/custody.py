@@ -1,7 +1,5 @@
 """Says whether this node may repair or purge a key. A member always may, but a leaf mostly may not."""
 
-from __future__ import annotations
-
 from typing import Protocol
 
 from ..core.rows import Entry

@@ -14,8 +14,6 @@ A write that is lost keeps the version vectors of two stores apart, so that dive
 ordinary sync sessions then ask for the writes of the other corrupt rows (`Pull.wanted`).
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from typing import Protocol
 

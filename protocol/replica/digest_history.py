@@ -5,8 +5,6 @@ passes through, the other passes through slightly earlier or later. A peer's row
 with the one that this node had at the same vector.
 """
 
-from __future__ import annotations
-
 from functools import lru_cache
 from hashlib import blake2b
 

@@ -18,8 +18,6 @@ The stored values describe what was written. A `ScrubPass` reads the whole store
 disk actually holds, and to compute the buckets. If the two differ, the stored values are corrected.
 """
 
-from __future__ import annotations
-
 import struct
 from collections import Counter, deque
 from collections.abc import Collection, Iterable, Sequence
@@ -261,7 +259,7 @@ class StoreDigests:
         scrub = self._scrub
         total, count = sum(bucket_sums), len(seqs)
         if scrub.is_complete:
-            scrub.buckets = list(map(add, scrub.buckets, bucket_sums))
+            scrub.buckets = list(map(add, scrub.buckets, bucket_sums, strict=False))
         else:
             self._add_to_scrub([*takewhile(scrub.has_scanned, entries)], ())
         change = DigestTotals(total, count, total, count, sum(seqs))

@@ -17,8 +17,6 @@ Voters that were replaced by force may go on closing timestamps that their succe
 its epoch, and does not reach beyond the time at which that epoch was ended by force.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 
 import msgspec

@@ -14,8 +14,6 @@ Before any node purges the first tombstone of a keyspace, a flag in the system k
 with equal version vectors therefore agree on which keyspaces leave tombstones out of their digests (digests.py).
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from typing import Protocol
 

@@ -6,8 +6,6 @@ sequence numbers: the first number of a range, then the first one after it, and 
 manifest.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_right
 from collections.abc import Callable, Iterable, Mapping
 from itertools import accumulate, pairwise

@@ -7,8 +7,6 @@ The sender also names the version of each corrupt row, if it can. An older entry
 stored, but its key counts as lost. That version is unverified, so it is ignored once the version vector covers it.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 
 import msgspec

@@ -10,8 +10,6 @@ A row that the sender's disk has lost would pass for a deleted one. The sender t
 sequence numbers that it has read add up to the sum of those that were written (`ManifestCheck`).
 """
 
-from __future__ import annotations
-
 from array import array
 from bisect import bisect_left, bisect_right
 from collections.abc import Iterable

@@ -1,7 +1,5 @@
 """Decides which of a peer's entries replace the local ones, a batch at a time. `Replica.merge` stages the winners."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 from itertools import chain, groupby, repeat
 from operator import attrgetter

@@ -1,7 +1,5 @@
 """The interface through which other components learn how the replica resolves competing entries of a key."""
 
-from __future__ import annotations
-
 from abc import ABC, abstractmethod
 from collections.abc import Callable
 from typing import NamedTuple

@@ -1,7 +1,5 @@
 """The replica's state that is not durable yet: staged entries, and the effects of each pending commit."""
 
-from __future__ import annotations
-
 from bisect import bisect_left
 from collections import deque
 

@@ -1,7 +1,5 @@
 """A table of records that may be too large for memory, and whose records become obsolete over time."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from ..core.rows import RecordRow

@@ -8,8 +8,6 @@ Each retraction is a row of the system keyspace that is never changed or deleted
 its newest lineages, which is faster.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 from hashlib import sha256
 from itertools import groupby

@@ -5,8 +5,6 @@ arrived out of order. When the gap before a range closes, the head moves to the 
 fetched twice.
 """
 
-from __future__ import annotations
-
 import msgspec
 
 from ..limits import RANGES_MAX

@@ -12,8 +12,6 @@ next chunk starts after that number. The unsent parts of a counter also go into 
 first (see companions.py).
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 from itertools import islice
 from typing import ClassVar, NamedTuple

@@ -11,8 +11,6 @@ a node that has reached the same head of the real origin has those entries too. 
 next head at once: either the gap closes, or that head is announced.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from hashlib import blake2b
 

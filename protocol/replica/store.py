@@ -4,8 +4,6 @@ The store has only committed rows. Writing is an effect (`Stage`), never a call.
 with SQLite (`peernode.store`), and tests with an in-memory store.
 """
 
-from __future__ import annotations
-
 from collections.abc import Container, Iterable, Mapping, Sequence
 from contextlib import AbstractContextManager
 from itertools import islice

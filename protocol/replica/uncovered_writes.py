@@ -8,8 +8,6 @@ replaces the entry, and is kept until the version vector covers it.
 The dots are not held in memory, and each takes less disk space than its entry did, so their number needs no limit.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from ..collections.layout import is_converted, row_kind

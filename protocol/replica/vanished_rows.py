@@ -6,8 +6,6 @@ intact copies would be discarded. It claims it again when its rows match those o
 has a copy, or when an operator accepts the loss.
 """
 
-from __future__ import annotations
-
 from ..core.rows import MetaRow
 from ..core.turn import Turn
 from ..errors import RequestError

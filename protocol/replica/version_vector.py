@@ -5,8 +5,6 @@ Coverage is tracked twice. `durable_coverage` may be advertised to peers, and it
 operations visit only those that no vector checkpoint stands for, and those in `origins_ahead`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 
 from ..core.rows import Entry, MetaRow

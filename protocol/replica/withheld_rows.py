@@ -1,7 +1,5 @@
 """The version rows that a half synced store hides from clients. kv/conflicts/withheld.py decides which they are."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from .entry import WithheldVersion

@@ -9,8 +9,6 @@ A rewritten orphan (see gc/orphan_entry_rewrite.py) has a second dot in its sour
 may cover only the original write, and others only the rewrite.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection
 from hashlib import blake2b
 

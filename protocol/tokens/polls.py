@@ -4,8 +4,6 @@ Every poll carries the full position of the watch in that shard. Any ready repli
 poll or a response may be lost or repeated without losing a change.
 """
 
-from __future__ import annotations
-
 from typing import Annotated, Literal
 
 import msgspec

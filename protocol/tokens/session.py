@@ -9,8 +9,6 @@ it names their *sources*: the members whose replicas issued them. A replica's ve
 sources hold later covers those heads.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from itertools import chain, pairwise
 from typing import Annotated

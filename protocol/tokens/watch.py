@@ -9,8 +9,6 @@ The first one therefore has a single head, whose writer is the packed positions.
 which covers the keyspace's definition.
 """
 
-from __future__ import annotations
-
 from base64 import urlsafe_b64decode, urlsafe_b64encode
 from collections.abc import Mapping
 from typing import Annotated

@@ -10,8 +10,6 @@ version when they connect (hello.py), so nodes of different releases can share a
 public key. protocol/README.md specifies every message.
 """
 
-from __future__ import annotations
-
 from typing import Annotated
 
 import msgspec

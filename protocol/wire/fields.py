@@ -1,7 +1,5 @@
 """Field types that messages share, with their bounds."""
 
-from __future__ import annotations
-
 from typing import Annotated
 
 import msgspec

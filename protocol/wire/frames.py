@@ -4,8 +4,6 @@
 refused before any of it is buffered.
 """
 
-from __future__ import annotations
-
 from enum import IntEnum
 from struct import Struct
 

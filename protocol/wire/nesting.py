@@ -1,10 +1,8 @@
 """Measures how deeply MessagePack is nested, without recursion.
 
-The depth at which msgspec gives up depends on the interpreter: under 1,000 levels on Python 3.11, and about 10,000 on
-Python 3.13. A fixed limit below both makes all nodes accept the same messages.
+The depth at which msgspec gives up depends on the interpreter and its stack, and can be under 1,000 levels. A
+fixed limit below that makes all nodes accept the same messages.
 """
-
-from __future__ import annotations
 
 from contextlib import suppress
 

@@ -4,8 +4,6 @@ Each module that defines messages lists them in its `ROUTES`, and wiring.py comb
 `MessageRegistry`. Adding a message therefore takes one `MessageRoute` and a handler.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from enum import Enum
 

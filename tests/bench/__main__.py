@@ -1,7 +1,5 @@
 """`python -m tests.bench`: runs the measurements and prints their tables as Markdown."""
 
-from __future__ import annotations
-
 import argparse
 import os
 import platform

@@ -6,8 +6,6 @@ All servers run at once, get the same commands from 50 clients, and take turns i
 be equal. A server's CPU time includes its Lua process, and the work that its journal defers to SQLite.
 """
 
-from __future__ import annotations
-
 import argparse
 import os
 from collections.abc import Callable, Sequence

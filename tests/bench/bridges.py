@@ -3,8 +3,6 @@
 python -m tests.bench.bridges keep|sync|files
 """
 
-from __future__ import annotations
-
 import argparse
 import os
 import sqlite3

@@ -7,8 +7,6 @@ also compares SET, GET and DEL of strings with that release. Costs are the daemo
 client, as medians of interleaved rounds. It exits with 1 if a ratio exceeds 2.
 """
 
-from __future__ import annotations
-
 import argparse
 import tempfile
 from collections.abc import Callable

@@ -5,8 +5,6 @@ go to etcd's leader over gRPC, and to a peernode voter over its Unix socket. PyS
 from inside one of its nodes.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import shutil

@@ -5,8 +5,6 @@ reports counts as missed. Declaring a live node dead counts as a false death. Th
 are not asserted.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import os

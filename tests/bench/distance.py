@@ -5,8 +5,6 @@ their process ids and the round-trip time of each pair. It tells by the owner of
 has dialed, so it works for any system that can advertise another address.
 """
 
-from __future__ import annotations
-
 import json
 import select
 import socket
@@ -28,7 +26,7 @@ RoundTripsMs = Sequence[Sequence[float]]
 @contextmanager
 def proxy(ports: Sequence[int], targets: Sequence[int]) -> Iterator[subprocess.Popen[str]]:
     """Run a proxy from each of `ports` to the target at the same position. It has no delay until `separate`."""
-    command = [sys.executable, "-m", __name__, *map("{}:{}".format, ports, targets)]
+    command = [sys.executable, "-m", __name__, *map("{}:{}".format, ports, targets, strict=False)]
     with subprocess.Popen(
         command, cwd=ROOT, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True
     ) as process:

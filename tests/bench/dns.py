@@ -7,8 +7,6 @@ and the last one is killed. If `consul` is installed, it runs at the same time w
 servers and two clients, so the victim is never the leader. The load comes from `dnsperf`.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import os

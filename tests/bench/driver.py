@@ -5,8 +5,6 @@ write, waits for their responses, and sends the next batch. Responses are counte
 protocols.py). An error response aborts the benchmark.
 """
 
-from __future__ import annotations
-
 import select
 import socket
 import time

@@ -4,8 +4,6 @@ As in driver.py, no library encodes or parses anything during a measurement. Inc
 successful response is a message (DATA) followed by trailers (HEADERS that end the stream).
 """
 
-from __future__ import annotations
-
 import socket
 import struct
 from collections.abc import Iterator, Sequence

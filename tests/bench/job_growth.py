@@ -1,7 +1,5 @@
 """Shows whether a queue's store and speed level off while jobs pass through it, and what an idle worker commits."""
 
-from __future__ import annotations
-
 import argparse
 import time
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Measures the CPU time and the peak memory of a node that joins a cluster with many keys, and of its donor."""
 
-from __future__ import annotations
-
 import argparse
 import shutil
 import sys

@@ -1,7 +1,5 @@
 """Compares lock operations, and writes with a distant voter, with plain coordinated writes on three voters."""
 
-from __future__ import annotations
-
 import json
 from contextlib import ExitStack, closing
 from itertools import cycle

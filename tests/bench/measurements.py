@@ -1,7 +1,5 @@
 """The main benchmarks. Each starts its servers, measures them in interleaved rounds, and stops them."""
 
-from __future__ import annotations
-
 import select
 import socket
 import subprocess
@@ -13,7 +11,6 @@ from itertools import count
 from pathlib import Path
 from statistics import median
 from threading import Event
-from typing import TypeVar
 
 from peernode.system.descriptors import sync_file
 
@@ -21,8 +18,6 @@ from .driver import RECEIVE_BYTES, LoadDriver, open_driver
 from .protocols import Request, key_of, value_of
 from .results import Row, Table, sound_rounds
 from .servers import Server, ServerKind, cpu_s, resident_mib, running, seconds_until
-
-T = TypeVar("T")
 
 KEYS = 10_000
 """The number of keys that the throughput benchmarks cycle through."""
@@ -84,7 +79,7 @@ class Bench:
             yield [(kind, stack.enter_context(running(kind, self.directory(), count))) for kind in self.kinds]
 
 
-def interleaved(systems: Sequence[T], rounds: int, rows: Collection[Row] = ()) -> Iterator[T]:
+def interleaved[T](systems: Sequence[T], rounds: int, rows: Collection[Row] = ()) -> Iterator[T]:
     """Yield every system once per round, reversing the order of all but the first in every second round.
 
     No system thus follows itself, which would leave it busy with its previous request, and each of three follows the

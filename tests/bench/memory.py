@@ -1,7 +1,5 @@
 """Measures the resident memory of nodes with a memory target: a writer, a receiver, and a node that joins later."""
 
-from __future__ import annotations
-
 import argparse
 import socket
 import tempfile

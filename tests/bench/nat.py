@@ -1,7 +1,5 @@
 """Measures sites behind NAT on real daemons in network namespaces: `python -m tests.bench.nat`. It needs root."""
 
-from __future__ import annotations
-
 import argparse
 import os
 import tempfile

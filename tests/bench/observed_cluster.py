@@ -5,8 +5,6 @@ measurement needs no polling and does not depend on when a notification is read.
 counted from the logs, which are complete.
 """
 
-from __future__ import annotations
-
 import os
 import re
 import signal

@@ -4,8 +4,6 @@ All MessagePack-RPC requests use the same request id, which the daemon only echo
 with known bytes, as in RESP, and the client can count responses without decoding them.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 from typing import Protocol

@@ -3,8 +3,6 @@
 Each run starts two new daemons, and alternates between them in short slices, so that both see the same noise.
 """
 
-from __future__ import annotations
-
 import argparse
 from collections import defaultdict
 from contextlib import ExitStack

@@ -5,8 +5,6 @@
 Both acknowledge a write only once it is on disk. Redis runs with `appendfsync always` for that.
 """
 
-from __future__ import annotations
-
 import argparse
 import csv
 import os

@@ -5,8 +5,6 @@ The database has as many tombstones as live keys.
     python -m tests.bench.redis_blocking
 """
 
-from __future__ import annotations
-
 import argparse
 import tempfile
 import time

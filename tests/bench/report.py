@@ -3,8 +3,6 @@
 It needs root, an otherwise idle machine, the test dependencies, and the programs that peernode is compared with.
 """
 
-from __future__ import annotations
-
 import argparse
 import os
 import shutil

@@ -1,7 +1,5 @@
 """Collects benchmark results in rounds, and formats them as tables of medians, ranges and per-round ratios."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterator, Sequence
 from dataclasses import dataclass, field
 from statistics import median

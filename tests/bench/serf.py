@@ -4,8 +4,6 @@ An agent's membership view is read from its log, as `serf monitor` streams it. I
 report member changes up to three seconds later, because serf coalesces them. User events are streamed immediately.
 """
 
-from __future__ import annotations
-
 import shutil
 import socket
 import subprocess

@@ -4,8 +4,6 @@ The servers are peernode daemons of this checkout, optionally those of another c
 Redis if it is installed. All write to the same file system.
 """
 
-from __future__ import annotations
-
 import shutil
 import socket
 import subprocess
@@ -155,7 +153,7 @@ class RedisProcess:
         assert self._process.poll() is None, (self.path.parent / "log").read_text()
         try:
             return self._ready_text in self._request(b"INFO replication\r\n")
-        except (FileNotFoundError, ConnectionRefusedError):
+        except FileNotFoundError, ConnectionRefusedError:
             return False
 
     def stop(self) -> None:

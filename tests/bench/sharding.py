@@ -8,8 +8,6 @@ machine affect all of them. The CPU time that idle daemons use in the same perio
 subtracted. Requires Linux.
 """
 
-from __future__ import annotations
-
 import argparse
 import socket
 import sys

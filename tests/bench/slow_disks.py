@@ -4,8 +4,6 @@ Three voters run on a LAN, and behind a proxy that adds distance (distance.py). 
 and a figure is the mean of the three medians, so it includes etcd's followers as well as its leader.
 """
 
-from __future__ import annotations
-
 import shutil
 import time
 from collections.abc import Callable, Iterator, Sequence

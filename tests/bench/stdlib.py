@@ -7,8 +7,6 @@ Then a fourth node joins, and digests are compared. It prints the duration of ea
 differs.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import subprocess

@@ -4,8 +4,6 @@ It uses the default settings with an on-disk journal. For each line `COUNT` on s
 each waiting for a majority, and prints the elapsed seconds.
 """
 
-from __future__ import annotations
-
 import sys
 import time
 

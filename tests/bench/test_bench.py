@@ -1,7 +1,5 @@
 """Tests that the benchmarks run, count responses correctly, and compare samples of the same round."""
 
-from __future__ import annotations
-
 import socket
 from collections.abc import Iterator
 from contextlib import ExitStack

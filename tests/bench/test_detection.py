@@ -1,7 +1,5 @@
 """Tests that the failure detection benchmarks run, and count missed detections and false deaths."""
 
-from __future__ import annotations
-
 import signal
 from collections.abc import Callable
 from pathlib import Path

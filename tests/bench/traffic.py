@@ -1,7 +1,5 @@
 """Counts the IP bytes of idle clusters with nftables, in network namespaces of their own. This needs root."""
 
-from __future__ import annotations
-
 import ctypes
 import json
 import os

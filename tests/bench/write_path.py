@@ -4,8 +4,6 @@ Each server is started once for a row, and the servers take turns in every round
 counted until the journal is empty, so they include the work that it defers to SQLite.
 """
 
-from __future__ import annotations
-
 import argparse
 import csv
 import os

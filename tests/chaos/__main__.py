@@ -5,8 +5,6 @@ One line is printed per run. A failed run also prints its violations, a command 
 directory with all logs and histories.
 """
 
-from __future__ import annotations
-
 import argparse
 import shutil
 import signal

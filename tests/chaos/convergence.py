@@ -1,7 +1,5 @@
 """Checks that the cluster becomes healthy and its replicas converge after all faults have been healed."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable, Iterator, Sequence
 

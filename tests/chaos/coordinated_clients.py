@@ -1,7 +1,5 @@
 """Chaos clients for coordinated keyspaces, checked for linearizability and strict serializability."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Callable
 

@@ -6,8 +6,6 @@ one. The two form a majority that lacks those commits, so data survives only if 
 rollback.
 """
 
-from __future__ import annotations
-
 import os
 import shutil
 import signal

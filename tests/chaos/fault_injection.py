@@ -1,7 +1,5 @@
 """Injects each kind of fault into a local cluster, step by step, and heals all faults afterwards."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable, Mapping, Sequence
 from unittest.mock import patch

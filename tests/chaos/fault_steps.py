@@ -1,7 +1,5 @@
 """Maps each kind of chaos fault to the functions that perform its steps."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 
 from . import disk_faults

@@ -1,7 +1,5 @@
 """Chaos clients that compete for one lock, checked for mutual exclusion and increasing fencing tokens."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Iterable, Iterator
 from itertools import pairwise

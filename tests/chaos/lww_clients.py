@@ -5,8 +5,6 @@ win. Shared keys are written through any node. Their order follows the cluster's
 second.
 """
 
-from __future__ import annotations
-
 import time
 from collections import defaultdict
 from collections.abc import Iterable, Iterator, Mapping

@@ -1,7 +1,5 @@
 """Daemons with deliberate bugs (mutants), which show that the chaos checks can detect failures."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path

@@ -6,8 +6,6 @@ differently, the operator keeps one definition. Everything else, such as a resto
 automatically.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable, Iterator, Mapping
 from functools import partial

@@ -4,8 +4,6 @@ A run consists of rounds. In each round several faults overlap, then all are hea
 most one disk is wiped or rolled back per round, so a majority of each keyspace's voters always retains its votes.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterator, Sequence
 from itertools import product
 from random import Random

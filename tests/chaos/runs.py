@@ -7,8 +7,6 @@ write, or a later one of its key. A write may be lost with a disk only if it had
 another node last caught up with that disk.
 """
 
-from __future__ import annotations
-
 import os
 import time
 from collections import Counter

@@ -5,8 +5,6 @@ that guarantees no effect is recorded as a failure, which the checkers verify. A
 error is recorded as an unknown outcome.
 """
 
-from __future__ import annotations
-
 import threading
 import time
 from collections import Counter

@@ -23,8 +23,6 @@ These anomalies are not cycles, and are reported directly:
 A read that is reported as an anomaly adds no edges. An empty result guarantees that a serial order exists.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Iterator
 

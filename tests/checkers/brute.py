@@ -1,10 +1,7 @@
 """Reference checkers that try every order. They are slow, but simple enough to trust."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from math import inf
-from typing import TypeVar
 
 from .history import (
     Action,
@@ -20,8 +17,7 @@ from .history import (
     Write,
 )
 
-S = TypeVar("S")
-Apply = Callable[[Operation, S], S | None]
+type Apply[S] = Callable[[Operation, S], S | None]
 """A function that returns the state after an operation, or None if its recorded result is impossible."""
 
 
@@ -40,7 +36,7 @@ def is_serializable(history: History, *, is_strict: bool = True) -> bool:
     )
 
 
-def has_order(
+def has_order[S](
     history: History, apply: Apply[S], state: S, *, is_strict: bool = True, until_ns: float = inf
 ) -> bool:
     """Return whether all successful operations, plus any subset of the unknown ones, have a valid serial order."""

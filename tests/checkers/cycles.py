@@ -15,8 +15,6 @@ The classes are from Adya, "Weak Consistency" (MIT 1999). The choice of cycles t
 Alvaro, "Elle" (VLDB 2020).
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator
 from enum import StrEnum

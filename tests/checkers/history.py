@@ -12,8 +12,6 @@ reliable, even for two operations of one client. Timestamps are comparable only 
 for all clients of a test, or several that share CLOCK_MONOTONIC.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 from enum import StrEnum
 from types import TracebackType

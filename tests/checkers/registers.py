@@ -18,8 +18,6 @@ Two rules of our own prune the search without missing any order:
 The problem is still NP-complete. Beyond a limit on visited states the result is `GaveUp`, never a guess.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from itertools import count
 from typing import assert_never

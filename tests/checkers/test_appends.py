@@ -1,7 +1,5 @@
 """Tests of the list-append checker: one history per anomaly, with the exact report expected."""
 
-from __future__ import annotations
-
 import pytest
 
 from .appends import check_appends

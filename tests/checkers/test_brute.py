@@ -1,7 +1,5 @@
 """Compares the checkers with a brute-force search on thousands of small random histories."""
 
-from __future__ import annotations
-
 from random import Random
 
 import pytest

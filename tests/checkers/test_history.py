@@ -1,7 +1,5 @@
 """Tests of recording, printing and parsing histories."""
 
-from __future__ import annotations
-
 import msgspec
 import pytest
 import trio

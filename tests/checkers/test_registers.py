@@ -1,7 +1,5 @@
 """Tests of the linearizability checker's reports and of its search limit."""
 
-from __future__ import annotations
-
 import pytest
 
 from .history import (

@@ -1,7 +1,5 @@
 """Tests of the checker for account snapshots."""
 
-from __future__ import annotations
-
 from .history import Action, History, Operation, Outcome, Snapshot, Write
 from .totals import check_totals
 

@@ -1,7 +1,5 @@
 """Runs the checkers on toy stores: correct stores pass with every seed, and buggy ones are caught quickly."""
 
-from __future__ import annotations
-
 from random import Random
 
 import pytest

@@ -4,8 +4,6 @@ This is the check of Jepsen's "bank" workload. It needs no record of the transfe
 affect it, and it costs one addition per balance.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 
 import msgspec

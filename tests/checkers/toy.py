@@ -4,13 +4,10 @@ A client is a generator that yields wherever other clients may run, and the sche
 correct stores apply each operation atomically between its start and its end.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Callable, Generator
 from dataclasses import dataclass, field
 from random import Random
-from typing import TypeVar
 
 from .history import (
     Action,
@@ -26,8 +23,7 @@ from .history import (
     Write,
 )
 
-T = TypeVar("T")
-Steps = Generator[None, None, T]
+type Steps[T] = Generator[None, None, T]
 Lists = dict[str, tuple[int, ...]]
 
 

@@ -1,7 +1,5 @@
 """A short chaos run, and tests of its checkers. Use `python -m tests.chaos` for long runs."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """The command reference, generated from the commands' options and help texts."""
 
-from __future__ import annotations
-
 import inspect
 import textwrap
 from collections.abc import Iterator

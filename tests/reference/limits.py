@@ -1,7 +1,5 @@
 """The reference of the limits that users meet: the rows of limits.toml, with their values from the code."""
 
-from __future__ import annotations
-
 import re
 import tomllib
 from pathlib import Path

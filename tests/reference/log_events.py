@@ -1,7 +1,5 @@
 """The reference of log events, generated from the logging calls and the meanings in log_events.toml."""
 
-from __future__ import annotations
-
 import ast
 import tomllib
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Generates the parameter column of the method table in docs/reference/rpc.md. The rest is written by hand."""
 
-from __future__ import annotations
-
 import re
 
 import msgspec

@@ -1,7 +1,5 @@
 """Machines whose daemons and bridges run a release or today's code."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from contextlib import nullcontext

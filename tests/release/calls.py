@@ -4,8 +4,6 @@ Each signature is one line in Python notation, readable by both people and `comp
 `peernode` that this interpreter imports: the current code, or a release on PYTHONPATH.
 """
 
-from __future__ import annotations
-
 import dis
 import inspect
 import json

@@ -1,7 +1,5 @@
 """Finds breaking changes between two snapshots of the public interface. Optional additions are allowed."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Any, NamedTuple
 

@@ -17,6 +17,7 @@ LOSSES = {
         "an alias from 0.1 that the manual of 1.0 does not describe",
     ),
     "log events > entry.held_back: it is gone": "no entry waits for its timestamp any more",
+    "log events > redis.no_scripts: it is gone": "every node has Lua, now that lupa has wheels for each Python",
     "log events > redis.hash_not_merged: it is gone": (
         "it reported a failed merge of packed hashes, which were written only while a member was older than 0.3"
     ),

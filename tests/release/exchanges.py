@@ -1,7 +1,5 @@
 """Checks that three nodes, with a coordinated keyspace `bank`, work as one cluster."""
 
-from __future__ import annotations
-
 import pytest
 
 from peernode.client import Conflict

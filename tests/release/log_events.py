@@ -5,8 +5,6 @@ two properties: the name of the callee has `log` or `logger` in it, as in `turn.
 the first argument is a dotted event name. The keyword arguments of the call are the fields of the event.
 """
 
-from __future__ import annotations
-
 import ast
 import re
 from collections import defaultdict

@@ -1,7 +1,5 @@
 """Lists HTTP routes, metrics and Redis commands by asking a running daemon."""
 
-from __future__ import annotations
-
 import socket
 from pathlib import Path
 from typing import Any

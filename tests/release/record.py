@@ -4,8 +4,6 @@ Without COMMIT it describes the current code. The recorded operations follow the
 not support all of them.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import subprocess

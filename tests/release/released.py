@@ -1,7 +1,5 @@
 """Runs the code of a released commit, which is extracted from git once per test run."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from collections.abc import Iterator

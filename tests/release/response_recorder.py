@@ -1,7 +1,5 @@
 """Runs commands and requests on a local cluster, and records each response's shape: its fields and types."""
 
-from __future__ import annotations
-
 import json
 import os
 import subprocess

@@ -4,8 +4,6 @@ Each operation is run on two real nodes. They use the `peernode` that Python fin
 on PYTHONPATH.
 """
 
-from __future__ import annotations
-
 import socket
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """The commands, socket methods and HTTP routes whose results were first recorded for version 0.2."""
 
-from __future__ import annotations
-
 import sqlite3
 from contextlib import closing
 

@@ -1,7 +1,5 @@
 """The commands, socket methods and HTTP routes whose results were first recorded for version 0.4."""
 
-from __future__ import annotations
-
 from ..waiting import wait_until
 from .response_recorder import TIMEOUT_S, ResponseRecorder
 

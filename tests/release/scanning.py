@@ -1,7 +1,5 @@
 """Reads all keys of a node of any release."""
 
-from __future__ import annotations
-
 from peernode.client import Client
 
 

@@ -1,7 +1,5 @@
 """A leaf that reads prices and writes sales."""
 
-from __future__ import annotations
-
 from contextlib import suppress
 
 from peernode.client import PeernodeError

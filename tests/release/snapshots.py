@@ -1,7 +1,5 @@
 """The recorded offer of each release since 1.0."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 

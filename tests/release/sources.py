@@ -1,7 +1,5 @@
 """Finds code by its content instead of its module path, so that the guard is unaffected when modules move."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Iterator
 from importlib import import_module

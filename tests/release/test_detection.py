@@ -4,8 +4,6 @@ The edits are applied to released code, which never changes, so they stay valid 
 reorganized.
 """
 
-from __future__ import annotations
-
 import shutil
 from pathlib import Path
 

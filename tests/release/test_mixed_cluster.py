@@ -1,7 +1,5 @@
 """Members and leaves of 1.0 form a cluster with today's, and nodes of an older protocol are refused."""
 
-from __future__ import annotations
-
 import re
 from contextlib import AbstractContextManager, nullcontext
 from uuid import uuid4

@@ -1,7 +1,5 @@
 """The public interface is compatible with every release since 1.0, and each kind of breaking change is detected."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

@@ -6,8 +6,6 @@ a bridge without state would restore deleted items, report edits as conflicts, o
 observe only files, rows, keys and JSON output, never message texts.
 """
 
-from __future__ import annotations
-
 import json
 import shutil
 import sqlite3

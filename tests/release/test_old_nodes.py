@@ -1,7 +1,5 @@
 """The current code opens the data directories and the backups of every release, also those of a whole cluster."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

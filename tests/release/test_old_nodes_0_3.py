@@ -1,7 +1,5 @@
 """The current code opens the shards, users, blobs and journal of 0.3 and later, and shares them with nodes of 1.0."""
 
-from __future__ import annotations
-
 from contextlib import nullcontext
 from pathlib import Path
 from random import Random

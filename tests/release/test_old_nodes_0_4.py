@@ -1,7 +1,5 @@
 """What version 0.4 added to its stored data survives an upgrade: purged keyspaces, and the history of files."""
 
-from __future__ import annotations
-
 import json
 import sqlite3
 from contextlib import closing

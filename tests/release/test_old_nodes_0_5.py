@@ -1,7 +1,5 @@
 """What version 0.5 added to its stored data survives an upgrade: leaves, identity backups, and a copy's history."""
 
-from __future__ import annotations
-
 import json
 import shutil
 from typing import Any

@@ -1,7 +1,5 @@
 """The commits in the journal of an older data directory are replayed before it is migrated."""
 
-from __future__ import annotations
-
 import sqlite3
 from contextlib import closing
 

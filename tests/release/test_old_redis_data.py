@@ -1,7 +1,5 @@
 """Redis values that a released daemon has stored are read completely by today's code, and can still be changed."""
 
-from __future__ import annotations
-
 import shlex
 
 import pytest

@@ -5,8 +5,6 @@ the released modules, regardless of later renames, but the processes that it sta
 The tests of the Python clients are the exception: they import the current modules too.
 """
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from pathlib import Path

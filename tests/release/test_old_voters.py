@@ -1,7 +1,5 @@
 """Voters of a release and of today's code commit together, on disks that make them announce early."""
 
-from __future__ import annotations
-
 import shutil
 import threading
 from concurrent.futures import ThreadPoolExecutor

@@ -1,7 +1,5 @@
 """A rolling upgrade from 1.0 changes no value, although each machine boots with a stale clock."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

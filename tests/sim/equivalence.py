@@ -6,8 +6,6 @@ is compared. The first difference is printed. Names of fields and modules may di
 responses may not.
 """
 
-from __future__ import annotations
-
 import argparse
 import os
 import re

@@ -9,8 +9,6 @@ A mutant is applied before its scenario builds any node. A scenario reports a vi
 that goes on after a violation is a generator, and yields the messages.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager

@@ -1,7 +1,5 @@
 """The disks of the simulators that run transactions, and a count of the rules that slow disks bring into play."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterable
 from random import Random

@@ -1,7 +1,5 @@
 """A deterministic `Worker` for a `CommitPipeline`, which runs its jobs in the calling thread."""
 
-from __future__ import annotations
-
 from peernode.store.wal import StorageFull
 
 

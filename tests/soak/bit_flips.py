@@ -7,8 +7,6 @@ also recover all data. A third of the flips are at random positions, a third are
 pointers, and a third are in the records of the journal.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 from collections import Counter

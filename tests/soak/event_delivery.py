@@ -7,8 +7,6 @@ killed halfway, and its acknowledged events must still reach all other nodes. Ti
 they include its own work of reading the events.
 """
 
-from __future__ import annotations
-
 import argparse
 import os
 import sys

@@ -6,8 +6,6 @@ Each scenario needs its own process, because it takes over SIGALRM. It raises `A
 leaves the client broken.
 """
 
-from __future__ import annotations
-
 import argparse
 import signal
 import sys

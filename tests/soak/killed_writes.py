@@ -5,8 +5,6 @@
 The journal segments are small, so that SQLite applies many of them while commits continue.
 """
 
-from __future__ import annotations
-
 import argparse
 from pathlib import Path
 from random import Random

@@ -5,8 +5,6 @@ measure the time from the last daemon listening until every daemon sees all othe
 daemons' logs.
 """
 
-from __future__ import annotations
-
 import argparse
 import re
 import resource

@@ -4,8 +4,6 @@ Half of them leave gracefully, and the others are killed. The last joiner's writ
 members.
 """
 
-from __future__ import annotations
-
 import argparse
 import shutil
 from pathlib import Path

@@ -9,8 +9,6 @@ Power loss is simulated by dropping a node's packets and then killing it. Scenar
 reproduce are omitted: networks that reset links, or that allow only outbound connections.
 """
 
-from __future__ import annotations
-
 import argparse
 import os
 import random

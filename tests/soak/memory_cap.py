@@ -6,8 +6,6 @@ Each load runs on a new cluster of three members. The daemons must survive it, s
 their links, and not suspect each other. The command prints each load's peak memory, and exits with 1 if one fails.
 """
 
-from __future__ import annotations
-
 import re
 import resource
 import select

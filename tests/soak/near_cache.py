@@ -6,8 +6,6 @@ Reads go to one node and writes to another. No read may return a value older tha
 already observed. The seed determines the fault schedule, but process timing is not reproducible.
 """
 
-from __future__ import annotations
-
 import argparse
 import signal
 import sys

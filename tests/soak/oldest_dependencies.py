@@ -7,8 +7,6 @@ SQLite comes from conda-forge, which requires micromamba and a C compiler. `--sq
 instead. Python comes from there too, unless this one is of the oldest supported version.
 """
 
-from __future__ import annotations
-
 import argparse
 import os
 import re

@@ -5,8 +5,6 @@
 It also checks that no acknowledged write is lost, and that no two primaries use the same fencing token.
 """
 
-from __future__ import annotations
-
 import argparse
 import re
 import sys

@@ -8,8 +8,6 @@ only read or unconditionally overwritten. Once such a write has been observed, i
 successful calls count toward the total.
 """
 
-from __future__ import annotations
-
 import argparse
 import sys
 import tempfile
@@ -21,7 +19,6 @@ from itertools import count
 from pathlib import Path
 from random import Random
 from threading import Event, Thread
-from typing import TypeVar
 
 from peernode import Cluster, Conflict, PeernodeError
 
@@ -38,7 +35,6 @@ PLAIN, MANUAL, FIRST, COORDINATED, PRIMARY = "default", "manual", "first", "vote
 POLICIES = {MANUAL: "manual", FIRST: "fww", COORDINATED: "coordinated", PRIMARY: "primary"}
 INDEFINITE_ERRORS = {"timeout", "no_daemon", "unavailable", "overloaded", "unknown_outcome"}
 
-T = TypeVar("T")
 Value = bytes | None
 FullKey = tuple[str, str]
 
@@ -109,7 +105,7 @@ class SessionChecker:
         for full_key in values:
             self.possible[full_key], self.in_doubt[full_key] = values[full_key], set()
 
-    def change(self, full_key: FullKey, value: Value, call: Callable[[], T]) -> T:
+    def change[T](self, full_key: FullKey, value: Value, call: Callable[[], T]) -> T:
         """Run `call`, which writes `value` to a key, and update the model."""
         with self.writing({full_key: {value}}):
             return call()

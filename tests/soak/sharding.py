@@ -7,8 +7,6 @@ may have returned, and each shard must be on exactly the disks of its assigned m
 and the operations, but timing differs between runs. A failed run keeps its data directories and logs.
 """
 
-from __future__ import annotations
-
 import argparse
 import shutil
 import sqlite3

@@ -6,8 +6,6 @@ A cycle writes and deletes a new key under `manual` and `fww`, and creates and d
 of three members is away for the whole run, with keys and files that are deleted meanwhile. It must bring none back.
 """
 
-from __future__ import annotations
-
 import argparse
 import re
 import subprocess

@@ -9,8 +9,6 @@
 - `old`: upgrades a database in which an earlier release left millions of tombstones, under continuous reads.
 """
 
-from __future__ import annotations
-
 import argparse
 import os
 import sqlite3

@@ -6,8 +6,6 @@ A cycle acquires and releases a lock with a new name, and writes and deletes a n
 `primary`. One of three voters is away for the whole run, and must not bring back the keys deleted meanwhile.
 """
 
-from __future__ import annotations
-
 import argparse
 import sys
 import tempfile

@@ -8,8 +8,6 @@ until another node can write the same keys. In `transfer`, clients move money be
 are killed. The total must be unchanged in every snapshot, and finally on every node.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import random

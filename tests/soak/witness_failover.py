@@ -6,8 +6,6 @@ It measures the time until locks, transactions and the primary are available aga
 mutual exclusion and linearizability, with the clients and checkers of tests/chaos. `--keys N` writes N keys first.
 """
 
-from __future__ import annotations
-
 import argparse
 import shutil
 import sys

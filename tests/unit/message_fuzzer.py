@@ -1,10 +1,8 @@
 """Generates the messages of a member that misbehaves."""
 
-from __future__ import annotations
-
 from collections import defaultdict, deque
 from random import Random
-from typing import TypeVar, cast
+from typing import cast
 
 import msgspec
 from msgspec import inspect
@@ -13,7 +11,6 @@ from peernode.protocol.wire.fields import COUNTER_MAX
 
 from .fixtures.node import AUTHORITY
 
-T = TypeVar("T")
 IDS = [AUTHORITY.node_id(name) for name in ("me", "b", "c")]
 
 
@@ -75,6 +72,6 @@ class MessageFuzzer:
         assert isinstance(type_info, inspect.NoneType), type_info
         return None
 
-    def _reuse_or_pick(self, kind: type[T], defaults: list[T]) -> T:
+    def _reuse_or_pick[T](self, kind: type[T], defaults: list[T]) -> T:
         observed = cast("deque[T]", self._observed[kind])
         return self._rng.choice(observed if observed and self._rng.random() < 0.6 else defaults)

@@ -1,7 +1,5 @@
 """The rows that describe a leaf and its bridges."""
 
-from __future__ import annotations
-
 from typing import Any
 
 

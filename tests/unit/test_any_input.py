@@ -5,8 +5,6 @@ and clients send requests. The node must raise no exception, emit only known eff
 durable data, and keep its deadline in the future.
 """
 
-from __future__ import annotations
-
 from hypothesis import settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, precondition, rule

@@ -4,8 +4,6 @@ Everything that one turn sends to a peer has to fit into frames and into the lim
 sender has a bug, or the receiver would disconnect an honest peer.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from random import Random
 

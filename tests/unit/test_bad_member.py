@@ -4,8 +4,6 @@ Messages are generated from their types, so every new message in the registry is
 the node raises no exception, and that its own messages stay within the protocol's limits.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from itertools import islice
 from random import Random

@@ -1,7 +1,5 @@
 """Work without progress becomes a problem, and slow or endless work with progress does not."""
 
-from __future__ import annotations
-
 import pytest
 
 from peernode.bridge_reports import Report

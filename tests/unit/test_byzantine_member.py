@@ -1,7 +1,5 @@
 """Tests that a malicious member with a valid key cannot stop honest members or their communication."""
 
-from __future__ import annotations
-
 import pytest
 
 from peernode.protocol.core.effects import Disconnect, Send

@@ -1,7 +1,5 @@
 """Tests that the core keeps to the sizes in its `Config`, and that they count real memory."""
 
-from __future__ import annotations
-
 import gc
 import tracemalloc
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """Tests that extreme inputs and very long waits raise no exception, which would crash the daemon."""
 
-from __future__ import annotations
-
 import msgspec
 import pytest
 

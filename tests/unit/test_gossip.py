@@ -1,7 +1,5 @@
 """Tests that gossip delivers each signed message to every node once and unchanged, with bounded resources."""
 
-from __future__ import annotations
-
 import tracemalloc
 
 import msgspec

@@ -1,7 +1,5 @@
 """Tests how an HTTP connection frames unusual and malformed requests, however their bytes are split."""
 
-from __future__ import annotations
-
 import socket
 from contextlib import closing, suppress
 from math import inf

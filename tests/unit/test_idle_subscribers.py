@@ -1,7 +1,5 @@
 """Tests that subscribers to unrelated keys or topics add no cost to writes and events, and miss nothing."""
 
-from __future__ import annotations
-
 from hypothesis import given
 from hypothesis import strategies as st
 

@@ -1,7 +1,5 @@
 """Tests of key globs against a reference implementation, and of the cache invalidation message."""
 
-from __future__ import annotations
-
 from functools import cache
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests of a node's core rules: durability before sending, failed commits, and protocol violations."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from hashlib import sha256
 

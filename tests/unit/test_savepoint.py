@@ -1,7 +1,5 @@
 """Tests that a turn rolled back to a savepoint behaves as if the discarded writes had never happened."""
 
-from __future__ import annotations
-
 from types import SimpleNamespace
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests of the dashboard's counts of the copies on leaves."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests of when `WriteBatcher` flushes rows that may be delayed for batching."""
 
-from __future__ import annotations
-
 from peernode.protocol.core.rows import MetaRow
 from peernode.protocol.core.turn import Turn
 from peernode.protocol.core.write_batching import WriteBatcher

@@ -1,7 +1,5 @@
 """Creates and redeems a ticket."""
 
-from __future__ import annotations
-
 from peernode.protocol.identity.tickets import JoinChallenge, Ticket, answer_challenge
 from peernode.protocol.lifecycle.invitations import CreateTicket, RedeemTicket
 

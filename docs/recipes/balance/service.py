@@ -28,7 +28,7 @@ class Service(ExitStack):
                 try:
                     with self.breakers[url]:
                         return fetch(url + path)
-                except (OSError, HTTPException, peernode.CircuitOpen):
+                except OSError, HTTPException, peernode.CircuitOpen:
                     failed.add(url)  # Try another backend. This is safe only for idempotent requests.
 
     def resting(self) -> set[str]:

@@ -25,7 +25,7 @@ def ask() -> str:
     try:
         with urlopen(f"http://127.0.0.1:{port}", timeout=PATIENCE_S) as answer:
             return str(answer.read().decode())
-    except (OSError, HTTPException):
+    except OSError, HTTPException:
         return ""
 
 

@@ -7,8 +7,6 @@ caller such as `ok-to-stop` waits, each response to `bridge.state` has the numbe
 bridge then checks for changes, and reports the result together with that number.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import TypedDict
 

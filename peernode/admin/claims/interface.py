@@ -1,7 +1,5 @@
 """The interface through which `status`, `health`, `/readyz`, `sync` and `ok-to-stop` query a member or a leaf."""
 
-from __future__ import annotations
-
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Collection, Iterator
 from typing import Literal, NamedTuple, TypedDict

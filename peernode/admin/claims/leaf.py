@@ -4,8 +4,6 @@ The protocol core of a leaf knows only the local store. That is enough to show t
 sync, but never to show that it is healthy or in sync.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Iterator
 from functools import partial
 

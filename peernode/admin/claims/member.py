@@ -3,8 +3,6 @@
 The decisions are made in protocol/features/claims/. This module requests the reports, and waits for the results.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable, Collection, Iterator, Sequence
 from functools import partial

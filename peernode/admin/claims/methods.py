@@ -1,7 +1,5 @@
 """The methods `node.ok_to_stop` and `sync.wait`, and the choice between a member's and a leaf's `NodeClaims`."""
 
-from __future__ import annotations
-
 from typing import Annotated
 
 import msgspec

@@ -1,7 +1,5 @@
 """What `status` and `health` say about the member that decides conditions."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from peernode.protocol.config import ConditionMode

@@ -4,8 +4,6 @@ The node dials the other members, times an fsync, and rereads its key files. Thi
 would otherwise surface only at the next restart or reconnect.
 """
 
-from __future__ import annotations
-
 import tempfile
 from collections.abc import Callable, Iterator
 from contextlib import suppress

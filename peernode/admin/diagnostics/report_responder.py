@@ -7,8 +7,6 @@ A request is a JSON object whose `about` field names the report. The reply has t
 field of that name. `client/diagnostic_reports.py` defines the report formats.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable
 from typing import Any

@@ -4,8 +4,6 @@ Because the task runs by itself, the measured duration of a problem does not dep
 it. See features/leaves/problem_clock.py.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Iterator
 from contextlib import suppress

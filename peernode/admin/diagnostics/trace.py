@@ -1,7 +1,5 @@
 """Builds the recent write history of one key on this node, for `peernode trace`."""
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Iterable, Iterator
 

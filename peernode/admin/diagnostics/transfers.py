@@ -4,8 +4,6 @@ An entry arrives before the blob that it names, so equal version vectors do not 
 data. Only a node itself knows which chunks it lacks. `sync status` therefore asks each peer over the bulk connection.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Sequence
 from contextlib import suppress
 from functools import partial

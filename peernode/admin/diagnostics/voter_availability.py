@@ -4,8 +4,6 @@ A live voter may still be unable to vote, and only that node can detect this. Ea
 publishes the result in its member record.
 """
 
-from __future__ import annotations
-
 import msgspec
 import trio
 

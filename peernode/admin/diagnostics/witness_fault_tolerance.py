@@ -3,8 +3,6 @@
 Operators who add a witness use this summary to confirm that it improves fault tolerance.
 """
 
-from __future__ import annotations
-
 from peernode.protocol.commit.transaction import majority
 from peernode.protocol.keyspaces.voter_identity import VoterId
 from peernode.protocol.keyspaces.voter_selection import pick_voters

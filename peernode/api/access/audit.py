@@ -1,7 +1,5 @@
 """The audit log: logins, denials, closed connections and administration. It never holds a value or password."""
 
-from __future__ import annotations
-
 from collections import Counter
 
 import trio

@@ -5,8 +5,6 @@ without users pays one comparison per request. A subscription is checked only wh
 grant or a credential ends, the affected connections are closed.
 """
 
-from __future__ import annotations
-
 import hmac
 import re
 from collections import Counter

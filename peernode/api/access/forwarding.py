@@ -4,8 +4,6 @@ The second check stops a revoked user whose own node has not received the revoca
 so a request names its credential without proving it.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from typing import NamedTuple
 

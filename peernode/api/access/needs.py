@@ -1,7 +1,5 @@
 """Builds the permissions that requests need, for all frontends."""
 
-from __future__ import annotations
-
 import re
 
 from msgspec.structs import replace

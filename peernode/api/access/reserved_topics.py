@@ -10,8 +10,6 @@
 The rules are checked by the member that a client is connected to. Members trust each other's events.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from urllib.parse import unquote_to_bytes
 

@@ -1,7 +1,5 @@
 """kv.members and kv.put_members: read and write hashes, sets and sorted sets of any size, a page at a time."""
 
-from __future__ import annotations
-
 from typing import Annotated, Literal, NotRequired, TypedDict
 
 import msgspec

@@ -1,7 +1,5 @@
 """`kv.conflicts` and `kv.resolve`: list keys with concurrent versions (siblings), and choose a winner."""
 
-from __future__ import annotations
-
 from typing import Annotated, TypedDict
 
 import msgspec

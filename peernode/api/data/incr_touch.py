@@ -1,7 +1,5 @@
 """`kv.incr` and `kv.touch`: increment a counter, or reset a key's TTL without changing its value."""
 
-from __future__ import annotations
-
 from typing import Annotated, NotRequired, TypedDict
 
 import msgspec

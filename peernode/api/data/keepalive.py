@@ -4,8 +4,6 @@ A paused process keeps its connection open, and with it a key that says that its
 does not pass through the store, so a client that keeps running causes no writes.
 """
 
-from __future__ import annotations
-
 from typing import Annotated, Any, TypedDict
 
 import msgspec

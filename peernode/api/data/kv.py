@@ -1,7 +1,5 @@
 """The basic key-value methods: `kv.put`, `get`, `delete`, `mput`, `mget` and `token`."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import partial
 from typing import Annotated, Literal, NotRequired, TypedDict
@@ -465,7 +463,7 @@ def mget_quorum(api: Api, params: KvMget, respond: Responder[MgetResponse]) -> N
         respond({"items": [], "next": None})
 
 
-def start_quorum_read(
+def start_quorum_read[T](
     api: Api,
     params: KvGet | KvMget,
     keys: tuple[bytes, ...],

@@ -13,8 +13,6 @@ incrementally. The keys are also kept sorted, so a glob invalidation scans only 
 These scans are rate-limited: a glob that would exceed the limit removes all keys with its prefix instead.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left, bisect_right, insort
 from collections import OrderedDict
 

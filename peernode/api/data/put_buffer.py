@@ -7,8 +7,6 @@ So that clients do not notice batches, one is submitted before any other request
 by a client that has no write in the batch.
 """
 
-from __future__ import annotations
-
 from functools import partial
 
 from peernode.protocol.core.blob_format import REF_MAGIC

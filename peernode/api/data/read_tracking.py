@@ -6,8 +6,6 @@ that reveals the write. A client therefore needs no special handling of its own 
 while no client uses tracking.
 """
 
-from __future__ import annotations
-
 from collections import OrderedDict
 from collections.abc import Iterable
 from itertools import count

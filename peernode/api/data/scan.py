@@ -1,7 +1,5 @@
 """The method `kv.scan`, which lists keys in order, one page at a time."""
 
-from __future__ import annotations
-
 from typing import Annotated, NotRequired
 
 import msgspec

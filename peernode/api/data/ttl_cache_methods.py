@@ -1,7 +1,5 @@
 """Cache methods: the local TTL cache of this node, and invalidations, which reach every node."""
 
-from __future__ import annotations
-
 from typing import TypedDict
 
 import trio

@@ -3,8 +3,6 @@
 This module also builds the client errors for all other requests that are decided by a keyspace's voters.
 """
 
-from __future__ import annotations
-
 from typing import Annotated, TypedDict
 
 import msgspec

@@ -8,8 +8,6 @@ because their author lost its disk), or if it has purged tombstones that the cli
 receives `resync`, followed by all current keys. A client therefore never misses changes without being notified.
 """
 
-from __future__ import annotations
-
 from base64 import urlsafe_b64decode, urlsafe_b64encode
 from typing import Any, TypedDict
 
@@ -265,7 +263,7 @@ def decode_watch_token(text: str, keyspace: int, prefix: bytes) -> WatchCursor |
     """Decode a watch token into a cursor. Return an error if it is malformed or for different keys."""
     try:
         token = msgspec.msgpack.decode(urlsafe_b64decode(text), type=WatchToken)
-    except (msgspec.MsgspecError, ValueError):
+    except msgspec.MsgspecError, ValueError:
         return MALFORMED_TOKEN
     if (token.keyspace, token.prefix) != (keyspace, prefix):
         return FOREIGN_TOKEN

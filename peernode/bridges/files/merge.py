@@ -9,8 +9,6 @@ A change of only the modification time is stored as the same version with anothe
 version therefore supersedes it, also a concurrent one, and it causes no conflict.
 """
 
-from __future__ import annotations
-
 import errno
 import os
 import time

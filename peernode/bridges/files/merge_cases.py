@@ -4,8 +4,6 @@ There are two decisions. `choose_backup` says which content must be saved first,
 although no user has chosen that. `choose_action` then says whether the path is sent or received.
 """
 
-from __future__ import annotations
-
 from enum import Enum, auto
 from typing import NamedTuple
 

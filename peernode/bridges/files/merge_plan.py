@@ -1,7 +1,5 @@
 """What one batch of `peernode files` will send, write and record."""
 
-from __future__ import annotations
-
 from collections.abc import Generator
 from itertools import chain
 
@@ -52,9 +50,7 @@ def write_order(is_deleted_by_path: dict[bytes, bool]) -> list[bytes]:
     return deleted + sorted(path for path, is_deleted in is_deleted_by_path.items() if not is_deleted)
 
 
-def prepared_writes(
-    directory: SyncedDirectory, bodies: dict[bytes, PathState]
-) -> Generator[bytes, None, None]:
+def prepared_writes(directory: SyncedDirectory, bodies: dict[bytes, PathState]) -> Generator[bytes]:
     """Yield paths to be written. Small files come last, when their directories exist, and are synced together."""
     order = write_order({path: body.kind == ABSENT for path, body in bodies.items()})
     parents = {parent for path in order for parent in parents_of(path)}

@@ -5,8 +5,6 @@ path is still on the same file system, and `RestoreDetector` checks that the cha
 backup. `RootMonitor` pauses the bridge while the directory is missing or suddenly empty.
 """
 
-from __future__ import annotations
-
 import math
 import os
 import sqlite3

@@ -3,8 +3,6 @@
 This module does no I/O. Paths are bytes, relative to the synchronized directory, with `/` as the separator.
 """
 
-from __future__ import annotations
-
 import re
 import stat
 import time

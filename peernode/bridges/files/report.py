@@ -1,7 +1,5 @@
 """The parts of a directory's status report that describe its changes."""
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable
 from typing import Any

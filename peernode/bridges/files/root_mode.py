@@ -1,7 +1,5 @@
 """Gives a directory that `peernode files` has created the mode of the directory that it copies."""
 
-from __future__ import annotations
-
 import os
 import stat
 from contextlib import suppress

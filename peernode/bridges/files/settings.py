@@ -1,7 +1,5 @@
 """The options with which a directory was last synchronized, for the commands that work on it without its bridge."""
 
-from __future__ import annotations
-
 import json
 from contextlib import suppress
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Opens a synchronized directory with its state and its history, and runs its main loop."""
 
-from __future__ import annotations
-
 from contextlib import closing
 from pathlib import Path
 

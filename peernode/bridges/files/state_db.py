@@ -5,8 +5,6 @@ commits would make a received or sent file look like a new edit, which wins agai
 therefore synced, so callers should update many paths at once.
 """
 
-from __future__ import annotations
-
 import sqlite3
 from collections.abc import Iterable
 from hashlib import blake2b

@@ -5,8 +5,6 @@ reads. That includes the key that records the newest forgotten delete (see bridg
 of the prefix is all that a leaf needs.
 """
 
-from __future__ import annotations
-
 import os
 import shlex
 import unicodedata

@@ -5,8 +5,6 @@ writer compacts its log of changed pages in between. A backup therefore follows 
 copy has the checksum that `head` gives.
 """
 
-from __future__ import annotations
-
 import sqlite3
 import time
 import zlib

@@ -1,7 +1,5 @@
 """Finds out whether a path is a database of `sql keep`, and in which keyspace, without opening that database."""
 
-from __future__ import annotations
-
 from contextlib import suppress
 from pathlib import Path
 

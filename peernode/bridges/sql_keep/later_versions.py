@@ -4,8 +4,6 @@ A log whose last records were deleted is a valid, shorter log, so its rows alone
 show it until they are purged, and so do the copies that had applied those records, and the sender's last report.
 """
 
-from __future__ import annotations
-
 from contextlib import suppress
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """`sql verify`: compares the pages of a replicated SQLite file with the cluster's, independently of `sql keep`."""
 
-from __future__ import annotations
-
 import os
 import time
 from contextlib import closing, suppress

@@ -10,8 +10,6 @@
 - `_pn_moves` has the primary-key changes that have not been sent yet; see primary_key_changes.py.
 """
 
-from __future__ import annotations
-
 import os
 from abc import ABC, abstractmethod
 from collections.abc import Collection, Iterator

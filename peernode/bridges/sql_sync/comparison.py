@@ -4,8 +4,6 @@ Three sets of keys are visited: the rows that were synchronized before, the othe
 keys of the cluster. Each batch has a transaction of its own, so a comparison keeps no lock or snapshot for long.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, suppress
 from enum import Enum

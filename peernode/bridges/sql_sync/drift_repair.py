@@ -5,8 +5,6 @@ An unlogged insert or update is sent. Missing rows are evaluated after the whole
 they are treated as deletes only if nothing suggests accidental loss.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Generator, Iterator
 from contextlib import AbstractContextManager
 from functools import partial

@@ -5,8 +5,6 @@ cascades arrive as separate changes. A *local* table is one that is not synchron
 so this module performs its ON DELETE and ON UPDATE actions. If an action is impossible, the delete is held back.
 """
 
-from __future__ import annotations
-
 from abc import ABC, abstractmethod
 from collections import deque
 from collections.abc import Collection, Iterable, Mapping

@@ -3,8 +3,6 @@
 A reason on which a later decision depends is stored as its kind. The others are stored as sentences.
 """
 
-from __future__ import annotations
-
 from ...migrations.sql_sync import hold_kind
 
 REVERTED, VANISHED = "reverted", "vanished"

@@ -6,12 +6,10 @@ has not been sent. The attempt to send a row is committed first, because after a
 both the row and its delete.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Callable, Collection, Iterable
 from contextlib import AbstractContextManager, suppress
-from typing import TypeVar, assert_never
+from typing import assert_never
 
 from ...client.limits import KEY_BYTES_MAX
 from ...limits import BRIDGE_BATCH_KEYS_MAX
@@ -50,7 +48,6 @@ from .row_versions import (
     rows_agree,
 )
 
-T = TypeVar("T")
 KEY_MISMATCH = (
     "the row comes from a table whose key has other columns, or another order: give the table the same primary key "
     "in every database, and use a new --keyspace"
@@ -209,7 +206,7 @@ class RowMerger:
                     return not self._backend.is_logged(*located)
         return False
 
-    def _run_batch(
+    def _run_batch[T](
         self, rows: list[T], step: Callable[[T], None], state: dict[str, str], retries: int = 3
     ) -> None:
         """Call `step` for each row and then store `state`, in one transaction if the database accepts it.

@@ -4,8 +4,6 @@ A value that the migration has put there is replaced, and one that the applicati
 does no I/O.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable
 from typing import NamedTuple
 

@@ -1,7 +1,5 @@
 """Bounds what `sql sync` remembers about deleted rows (see bridges/forgotten_deletes.py)."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Iterator
 from contextlib import AbstractContextManager
 

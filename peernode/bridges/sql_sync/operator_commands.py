@@ -1,7 +1,5 @@
 """Operator commands on a synchronized database: show row status, list conflicts, and resolve a conflict."""
 
-from __future__ import annotations
-
 import os
 import re
 import time

@@ -5,8 +5,6 @@ from an old backup, so it is held back wherever sending it could undo a later wr
 I/O.
 """
 
-from __future__ import annotations
-
 from enum import Enum, auto
 from typing import NamedTuple
 

@@ -5,8 +5,6 @@ changed since the snapshot (postgresql.org/docs/current/transaction-iso.html), a
 writes with `session_replication_role = replica`, so that triggers and foreign keys do not act a second time.
 """
 
-from __future__ import annotations
-
 import json
 import re
 from collections.abc import Collection, Iterator

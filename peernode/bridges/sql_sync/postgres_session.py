@@ -5,8 +5,6 @@ with the application (pgbouncer.org/features.html). Every setting is therefore l
 statements and a session lock are used only on a direct connection. Behind a pooler, the claim is a lease in a table.
 """
 
-from __future__ import annotations
-
 import os
 import re
 import time
@@ -202,7 +200,7 @@ class PostgresSession:
     def _rolling_back(self) -> Iterator[None]:
         try:
             yield
-        except (psycopg.Error, MissingPrivilege):
+        except psycopg.Error, MissingPrivilege:
             with suppress(psycopg.OperationalError):
                 self._connection.rollback()
             raise

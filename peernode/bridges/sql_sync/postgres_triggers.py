@@ -1,7 +1,5 @@
 """Installs the PostgreSQL triggers that write the change log of `sql sync`, and notices gaps in their logging."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Collection, Mapping
 from hashlib import blake2b

@@ -4,8 +4,6 @@ A key change is replicated as a delete and an insert. A trigger also records bot
 delete can carry the new key. It is stored among the conflict ids in `RowBody.resolves`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection
 from contextlib import suppress
 

@@ -5,8 +5,6 @@ successors, and win under the policy `first`. Each bridge therefore records the 
 sent, both in its database and in the cluster. A database that is behind the cluster's record is an older copy.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Collection
 from contextlib import suppress

@@ -5,8 +5,6 @@ they changed. A redundant log line therefore sends nothing, and a row that chang
 overwritten. This module does no I/O.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Collection, Mapping
 from typing import Any, NamedTuple
@@ -261,7 +259,7 @@ def decode_store_key(store_key: bytes) -> tuple[str, Key] | None:
     """Split a keyspace key into table name and primary key. Return None if it is malformed."""
     try:
         table, *key = from_text(store_key)
-    except (ValueError, TypeError, RecursionError):
+    except ValueError, TypeError, RecursionError:
         return None
     is_valid = isinstance(table, str) and all(isinstance(value, Value) for value in key)
     return (table, tuple(key)) if is_valid and encode_store_key(table, tuple(key)) == store_key else None

@@ -4,8 +4,6 @@ The bridge is an ordinary client of the file. It keeps the application's journal
 waits, so that the application's last connection leaves a file that is complete by itself.
 """
 
-from __future__ import annotations
-
 import os
 import re
 import sqlite3
@@ -100,7 +98,7 @@ class SqliteBackend(Backend):
                 raise sqlite3.OperationalError("; ".join(hazard))
             self._inode = self._current_inode()
             uri = f"{self._path.absolute().as_uri()}?mode=rw"
-            self._open = sqlite3.connect(uri, BUSY_TIMEOUT_S, isolation_level=None, uri=True)
+            self._open = sqlite3.connect(uri, timeout=BUSY_TIMEOUT_S, isolation_level=None, uri=True)
             self._open.text_factory = lambda raw: raw.decode(errors="surrogateescape")
             try:  # without FULL, a lost commit would make a sent row look new
                 self._open.executescript(

@@ -5,8 +5,6 @@ are added to the change log, and all its rows in the keyspace are applied. If mo
 table was more likely recreated than deliberately emptied, so they are restored from the cluster.
 """
 
-from __future__ import annotations
-
 import json
 import math
 import os

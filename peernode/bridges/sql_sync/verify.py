@@ -3,8 +3,6 @@
 A finding has the fields `table`, `key`, `status` and `why`. Its key is empty if it is not about a single row.
 """
 
-from __future__ import annotations
-
 import json
 import time
 from collections.abc import Callable, Iterator

@@ -1,7 +1,5 @@
 """The `backup` and `restore` commands, which copy a running cluster's data to one file and back."""
 
-from __future__ import annotations
-
 import sys
 from collections import Counter, deque
 from collections.abc import Callable, Iterator
@@ -70,6 +68,7 @@ from .import_export import (
     write_all,
     write_lines,
 )
+lazy from ..identity_backup import restore_node, save_node
 
 DATABASE_SAVERS = {"coordinated": save_database, "lww": save_sent_database}
 """For each policy under which `sql keep` stores a database, the function that saves one version of it."""
@@ -122,8 +121,6 @@ def backup(context: Context, target: str, is_partial: bool, identity: bool) -> i
     peernode backup --identity hub.tar.gz
     """
     if identity:
-        from ..identity_backup import save_node
-
         return save_node(context, target, is_partial=is_partial)
     report, output = TransferSummary("backed_up"), context.output
     with (
@@ -346,8 +343,6 @@ def restore(
             raise click.UsageError(
                 "--identity restores a whole node: omit --overwrite, --keyspace and --prefix"
             )
-        from ..identity_backup import restore_node
-
         return restore_node(context, source, data_dir)
     if data_dir is not None:
         raise click.UsageError("--data-dir needs --identity; select a running node with --node or --socket")

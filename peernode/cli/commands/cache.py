@@ -1,7 +1,5 @@
 """The `cache` commands: use one node's local TTL cache, and invalidate keys in the caches of all nodes."""
 
-from __future__ import annotations
-
 from os import fsencode
 
 import click

@@ -1,7 +1,5 @@
 """The `catalog` command, which lists the instances of services."""
 
-from __future__ import annotations
-
 import click
 
 from ...service_keys import service_prefix

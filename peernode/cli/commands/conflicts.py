@@ -2,17 +2,16 @@
 version to keep.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 from functools import partial
 from os import fsencode
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import click
 
 from ...client import Client, Conflict, Item, NotFound, PeernodeError
 from ...client.blob_format import split_value
+from ...responses import Sibling, Undecided
 from ...text.json_bytes import as_json
 from ...text.point_in_time import format_time
 from .. import argument_parsers
@@ -25,9 +24,7 @@ from ..history_notices import NO_HISTORY, keeps_history
 from ..output import printable
 from ..transfer_summary import TransferSummary
 from .kv_crud import KEYSPACE, read_value, report_write, seen_option, sibling_json, value_cell
-
-if TYPE_CHECKING:
-    from ...responses import Sibling, Undecided
+lazy from ...bridges.saved_versions import winning_value
 
 READ_ATTEMPTS_MAX = 5
 """The maximum number of attempts to read a large collection that keeps being replaced during the read."""
@@ -153,8 +150,6 @@ def _from_siblings(
     node: Client, key: bytes, keyspace: str | None, siblings: list[Sibling], report: TransferSummary
 ) -> Item | BlobKey:
     """Return what to save of a key in conflict. Raises NotFound if one of its versions has just been replaced."""
-    from ...bridges.saved_versions import winning_value  # slow to import, and rarely needed
-
     listed = [sibling["value"] for sibling in siblings if sibling["value"]]
     has_blobs, winner = any(split_value(value)[0] for value in listed), None
     if has_blobs or winning_value(key, listed):

@@ -5,8 +5,6 @@ of each daemon's log and exits with code 1. The demo needs no privileges. It sto
 process id, and removes its temporary directory.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import shutil
@@ -17,7 +15,7 @@ import textwrap
 import time
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
-from typing import Any, TypeVar
+from typing import Any
 
 import click
 
@@ -38,14 +36,12 @@ STEP_TIMEOUT_S = 60.0
 POLL_INTERVAL_S = 0.01
 COLUMNS = 100
 
-T = TypeVar("T")
-
 
 class DemoError(Exception):
     """A step of the demo timed out or failed its check."""
 
 
-def wait_for(description: str, condition: Callable[[], T | None]) -> T:
+def wait_for[T](description: str, condition: Callable[[], T | None]) -> T:
     """Poll `condition` and return its first result that is not None. Raises DemoError on timeout."""
     deadline_s = time.monotonic() + STEP_TIMEOUT_S
     while (result := condition()) is None:

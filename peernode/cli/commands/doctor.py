@@ -4,8 +4,6 @@ Every member runs its own checks (admin/diagnostics/doctor_checks.py). This modu
 findings that appear only when the reports of several members are compared.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Literal, NamedTuple, TypedDict
 

@@ -1,7 +1,5 @@
 """The `publish` and `subscribe` commands: cluster-wide messaging by topic."""
 
-from __future__ import annotations
-
 import sys
 from itertools import islice
 

@@ -1,7 +1,5 @@
 """The `files` commands, which synchronize a directory between nodes."""
 
-from __future__ import annotations
-
 import math
 from functools import partial
 from pathlib import Path

@@ -1,7 +1,5 @@
 """`files history` and `files recover`, which list and bring back the earlier versions of a synchronized directory."""
 
-from __future__ import annotations
-
 import math
 import os
 import time

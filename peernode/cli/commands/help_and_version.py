@@ -1,10 +1,9 @@
 """The `help`, `version` and `completion` commands. `help --json` describes all commands in machine-readable form."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import click
+lazy from click.shell_completion import get_completion_class
 
 from ...version import VERSION
 from ..global_options import Context, client_command
@@ -92,8 +91,6 @@ def completion(context: Context, shell: str) -> None:
     eval "$(peernode completion zsh)"     # ~/.zshrc, after compinit
     peernode completion fish | source     # ~/.config/fish/config.fish
     """
-    from click.shell_completion import get_completion_class
-
     completion_class = get_completion_class(shell)
     assert completion_class is not None
     script = completion_class(

@@ -1,7 +1,5 @@
 """The `kv import` and `kv export` commands: bulk transfer between the store and a directory or a file."""
 
-from __future__ import annotations
-
 import sys
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Sequence

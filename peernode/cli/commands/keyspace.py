@@ -1,7 +1,5 @@
 """The `keyspace` commands, which manage keyspaces, their policies and their voters."""
 
-from __future__ import annotations
-
 import os
 from functools import partial
 

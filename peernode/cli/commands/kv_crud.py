@@ -1,7 +1,5 @@
 """The `set`, `get`, `del` and `ls` commands of the key-value store."""
 
-from __future__ import annotations
-
 import codecs
 import math
 import sys
@@ -13,7 +11,7 @@ from dataclasses import dataclass, field
 from functools import partial
 from os import fsencode
 from shlex import quote
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import click
 
@@ -21,6 +19,7 @@ from ...client import Client, Conflict, NotFound, PeernodeError
 from ...client.blob_format import BlobRef, split_value
 from ...client.calls.requests import acks_wait_ms
 from ...client.limits import VALUE_BYTES_MAX
+from ...responses import Sibling
 from ...text.json_bytes import as_json
 from ...text.terminal import truncate
 from .. import argument_parsers
@@ -28,9 +27,7 @@ from ..completion import KEYS, KEYSPACES
 from ..global_options import Context, Duration, client_command, keyspace_option
 from ..history_notices import NO_HISTORY, keeps_history, report_history
 from ..output import iso_time, one_line, printable
-
-if TYPE_CHECKING:
-    from ...responses import Sibling
+lazy from ...client.blobs import STALL_S, Blobs
 
 KEYSPACE = keyspace_option(
     callback=argument_parsers.text,
@@ -216,8 +213,6 @@ def get_key(
 
 def print_blob(context: Context, node: Client, keyspace: str | None, ref: BlobRef) -> None:
     """Write a blob's content to standard output, which may be a terminal only if the format is raw."""
-    from ...client.blobs import STALL_S, Blobs  # rarely needed, and `get` must start quickly
-
     if sys.stdout.isatty() and context.output.form != "raw":
         text = f"the value names a blob of {ref.size} bytes, which is not printed on a terminal"
         raise PeernodeError(text, code="too_large", hint="redirect the output to a file or a pipe")

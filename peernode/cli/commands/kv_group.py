@@ -1,7 +1,5 @@
 """The `kv` command group, which gathers all commands of the key-value store."""
 
-from __future__ import annotations
-
 from os import fsencode
 
 import click

@@ -1,14 +1,13 @@
 """`kv history`, `kv recover`, `kv erase` and `kv retain`, which work with the earlier values of keys."""
 
-from __future__ import annotations
-
 from os import fsencode
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import click
 
 from ...bridges.cluster_clock import ClusterClock
 from ...client import Client, NotFound
+from ...responses import HistoryRecord
 from ...text.json_bytes import as_json
 from ...text.point_in_time import format_time
 from ..catch_up import awaited_parts, catch_up, describe
@@ -16,9 +15,6 @@ from ..completion import KEYS
 from ..global_options import Context, Duration, client_command, read_time
 from ..output import EXIT_DEGRADED, format_age, iso_time, one_line, printable
 from .kv_crud import KEYSPACE, value_cell
-
-if TYPE_CHECKING:
-    from ...responses import HistoryRecord
 
 IS_PREFIX = click.option("--prefix", "is_prefix", is_flag=True, help="Apply to all keys that start with KEY.")
 

@@ -1,7 +1,5 @@
 """The `leaf` commands, which show the leaves of a cluster from any member."""
 
-from __future__ import annotations
-
 import time
 from collections import defaultdict
 from contextlib import suppress

@@ -2,8 +2,6 @@
 their machines.
 """
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 import click

@@ -1,7 +1,5 @@
 """The membership commands: `members`, `join`, `leave`, `forget` and `revoke`."""
 
-from __future__ import annotations
-
 import stat
 import time
 from collections.abc import Mapping, Sequence

@@ -1,7 +1,5 @@
 """The `queue` commands, which enqueue jobs, run a command for each, and show and repair a queue."""
 
-from __future__ import annotations
-
 import logging
 import signal
 import subprocess

@@ -1,7 +1,5 @@
 """The `register` command, which holds an ephemeral key while a child process runs and its health check passes."""
 
-from __future__ import annotations
-
 import os
 import re
 import signal

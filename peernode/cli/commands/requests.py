@@ -1,7 +1,5 @@
 """The `request` and `reply` commands: run a command on all or on selected members, and report on each."""
 
-from __future__ import annotations
-
 from collections import Counter
 from contextlib import nullcontext
 from itertools import islice

@@ -1,7 +1,5 @@
 """The `run` and `init` commands. They import the daemon and its libraries only when they are invoked."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from functools import partial
 from pathlib import Path

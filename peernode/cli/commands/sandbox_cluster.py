@@ -1,7 +1,5 @@
 """The `cluster` commands: run several real daemons on this machine for experiments and fault injection."""
 
-from __future__ import annotations
-
 import signal
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
@@ -16,7 +14,7 @@ from ...sandbox.logs import read
 from ...sandbox.node import FRONTENDS, TOTAL_LOSS
 from ...sandbox.process import INTERRUPTS
 from .. import argument_parsers
-from ..global_options import Context, Duration, NumberType, plain_group
+from ..global_options import Context, Duration, plain_group
 from ..output import printable_line
 
 NODES = click.argument("nodes", nargs=-1, required=True, metavar="NODE...", callback=argument_parsers.nodes)
@@ -170,7 +168,7 @@ def restart(context: Context, nodes: tuple[str, ...]) -> None:
     show_result(context, f"restarted {', '.join(nodes)}")
 
 
-class Percent(NumberType):
+class Percent(click.ParamType[int]):
     """The click type for a whole percentage, written as `20%` or `20`."""
 
     name = "percent"

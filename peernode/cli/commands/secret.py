@@ -1,7 +1,5 @@
 """The `secret` commands. They import the cryptographic libraries only when they are invoked."""
 
-from __future__ import annotations
-
 import os
 import re
 import time
@@ -10,6 +8,11 @@ from pathlib import Path
 from shlex import quote
 
 import click
+lazy from cryptography.exceptions import UnsupportedAlgorithm
+
+lazy from peernode.protocol.identity.cluster_secret import ClusterSecret
+lazy from peernode.protocol.identity.keys import NodeKey
+lazy from peernode.protocol.types import node_text
 
 from ...client import PeernodeError
 from ...system.descriptors import sync_file
@@ -18,6 +21,7 @@ from .. import argument_parsers
 from ..confirmations import call_confirmed
 from ..global_options import Context, plain_group
 from .members import CLUSTER_KEY, read_key_file
+lazy from ...runtime.secret_file import SecretFileError, read_secret
 
 EXISTING_FILE = argument_parsers.SecretFileName(path_type=Path)
 SECRET_ID = re.compile("[a-z2-7]{8,52}")
@@ -49,12 +53,6 @@ def create(context: Context, file: Path, new_key: Path | None, key_file: Path | 
     peernode secret create cluster.secret --new-key cluster.key
     peernode secret create next.secret --key cluster.key
     """
-    from cryptography.exceptions import UnsupportedAlgorithm
-
-    from peernode.protocol.identity.cluster_secret import ClusterSecret
-    from peernode.protocol.identity.keys import NodeKey
-    from peernode.protocol.types import node_text
-
     if (new_key is None) == (key_file is None):
         raise click.UsageError(
             "give either --new-key FILE for a new cluster, or --key FILE for an existing one"
@@ -64,7 +62,7 @@ def create(context: Context, file: Path, new_key: Path | None, key_file: Path | 
     pem = read_key_file(key_file) if key_file else b""
     try:
         key = NodeKey.from_pem(pem) if key_file else NodeKey.from_seed(os.urandom(32))
-    except (ValueError, TypeError, UnsupportedAlgorithm):
+    except ValueError, TypeError, UnsupportedAlgorithm:
         hint = "use the file that --new-key wrote, or cluster.key from the data directory of the first node"
         raise PeernodeError(f"{key_file} is not a cluster key", code="invalid", hint=hint) from None
     created = ClusterSecret.create(key, os.urandom(32), int(time.time() * 1000))
@@ -154,10 +152,6 @@ def retire(context: Context, file_or_id: str, key_file: Path | None, force: bool
 
 def identify_secret(file_or_id: str) -> tuple[str, str | None]:
     """Return the id of a secret, and the id of its cluster if the secret is given as a file."""
-    from peernode.protocol.types import node_text
-
-    from ...runtime.secret_file import SecretFileError, read_secret
-
     if not os.path.lexists(file_or_id) and SECRET_ID.fullmatch(text := normalize_pasted(file_or_id).lower()):
         return text, None
     try:

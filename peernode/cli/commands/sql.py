@@ -1,7 +1,5 @@
 """The `sql` commands: single-writer replication of a SQLite file, and multi-writer replication of tables."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 from typing import Any
@@ -111,7 +109,7 @@ def status(context: Context, database: str | None, with_synced: bool) -> None:
     with context.connect() as node:
         keep_reports = statuses(node)
         stored, doubts = survey_reports(node, "sync")
-        sync_reports = [report | {"incoming": verifying.count_incoming(node, report)} for report in stored]
+        sync_reports = [{**report, "incoming": verifying.count_incoming(node, report)} for report in stored]
         doubts += survey_reports(node, "keep")[1] + collection_doubts(node, keep_reports)
     for doubt in doubts:
         context.output.notice(doubt)

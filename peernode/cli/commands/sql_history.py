@@ -1,7 +1,5 @@
 """The commands `sql history` and `sql recover`, which read the earlier states of a file of `sql keep`."""
 
-from __future__ import annotations
-
 import sqlite3
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress

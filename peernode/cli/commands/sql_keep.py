@@ -1,7 +1,5 @@
 """The command `sql keep`, and its part of `sql status`."""
 
-from __future__ import annotations
-
 import os
 from contextlib import suppress
 from functools import partial

@@ -1,7 +1,5 @@
 """The `status`, `health` and `ok-to-stop` commands, which report a node's state to operators and their tools."""
 
-from __future__ import annotations
-
 import time
 from contextlib import suppress
 

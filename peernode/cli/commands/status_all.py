@@ -1,7 +1,5 @@
 """`status --all` and `health --all`: collects every member's own report through one node."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from contextlib import suppress
 from typing import Any

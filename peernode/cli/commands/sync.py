@@ -4,8 +4,6 @@
 initial copy of the data when no other member is left to provide it.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Iterator
 from os import fsencode

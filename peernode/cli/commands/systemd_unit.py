@@ -1,7 +1,5 @@
 """The `service` command: prints a systemd unit that runs a command with the current user, installation and nodes."""
 
-from __future__ import annotations
-
 import math
 import os
 import re

@@ -1,7 +1,5 @@
 """The `tags` commands, for the labels that this node advertises to other members. Each prints the resulting tags."""
 
-from __future__ import annotations
-
 import click
 
 from ...client.errors import NotFound

@@ -1,7 +1,5 @@
 """The `invite` and `ticket` commands, which manage the credentials that admit new nodes and remote clients."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import click

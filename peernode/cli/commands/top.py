@@ -1,7 +1,5 @@
 """The `top` command: a live view of the load on every member."""
 
-from __future__ import annotations
-
 import io
 import shutil
 import sys

@@ -1,7 +1,5 @@
 """The `trace` command: shows how the last writes of a key propagated, by combining the history of every node."""
 
-from __future__ import annotations
-
 from base64 import b64encode
 from collections.abc import Iterator
 from os import fsencode

@@ -1,17 +1,18 @@
 """The `tunnel` command, which serves a local socket that forwards requests to a remote cluster."""
 
-from __future__ import annotations
-
 from functools import partial
 from pathlib import Path
 from shlex import quote
 
 import click
+lazy import trio
 
 from ...system.service_manager import Stage, report_stage
 from .. import argument_parsers
 from ..global_options import Context, client_command
 from ..log_timestamps import with_timestamps
+lazy from ...client.tunnel.client_certificate import credential_for_sync
+lazy from ...client.tunnel.tunnel import serve_until_signal
 
 
 @client_command("tunnel")
@@ -39,11 +40,6 @@ def tunnel(context: Context, ticket: str, path: Path) -> None:
     peernode tunnel --ticket pn1...
     peernode get greeting --socket peernode.sock
     """
-    import trio
-
-    from ...client.tunnel.client_certificate import credential_for_sync
-    from ...client.tunnel.tunnel import serve_until_signal
-
     context = with_timestamps(context)
 
     def ready() -> None:

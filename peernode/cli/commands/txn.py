@@ -1,7 +1,5 @@
 """The `txn` commands: write several keys of coordinated keyspaces atomically, and inspect in-doubt transactions."""
 
-from __future__ import annotations
-
 import json
 import sys
 from base64 import b64decode

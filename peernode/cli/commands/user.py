@@ -1,7 +1,5 @@
 """The `user` commands, which manage the cluster's users, their grants and their passwords."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from itertools import islice
@@ -10,6 +8,8 @@ from typing import Any
 
 import click
 
+lazy from peernode.protocol.access.rights import Level, Permission, Scope
+
 from ...client import PeernodeError
 from ...text.json_bytes import jsonable
 from ...text.pasted_input import as_utf8, normalize_pasted
@@ -17,6 +17,8 @@ from ...text.point_in_time import format_time
 from .. import argument_parsers
 from ..confirmations import confirm_lockout, confirmation_wait_ms
 from ..global_options import Context, Duration, keyspace_option, plain_group
+lazy from ...bridges.files.large.large_format import unpack_file_version
+lazy from ...bridges.main_loop import read_reports
 
 PAGE_ROWS = 1000
 KEYS_SAMPLED = 4
@@ -130,8 +132,6 @@ def grant(context: Context, name: str, level: str, **options: Any) -> None:
 
 def add_grant(context: Context, name: str, level: str, scope: dict[str, Any]) -> dict[str, Any]:
     """Give a user one grant, say so, and warn of likely mistakes in it. Return the daemon's response."""
-    from peernode.protocol.access.rights import Level, Permission, Scope
-
     response = change(context, "user.grant", name=name, level=level, **scope)
     keyspace, prefix = scope.get("keyspace", "").strip(), scope.get("prefix", b"")
     text = Permission(Level[level.upper()], Scope(scope["scope"]), keyspace, prefix).arguments()
@@ -152,9 +152,6 @@ def add_grant(context: Context, name: str, level: str, scope: dict[str, Any]) ->
 
 def has_files(context: Context, keyspace: str) -> bool:
     """Return whether `peernode files` is known to use a keyspace."""
-    from ...bridges.files.large.large_format import unpack_file_version
-    from ...bridges.main_loop import read_reports
-
     with suppress(PeernodeError), context.connect() as node:
         if keyspace and node.keyspace(keyspace)["policy"] == "manual":
             first = islice(node.scan(keyspace=keyspace, page=KEYS_SAMPLED), KEYS_SAMPLED)

@@ -1,7 +1,5 @@
 """The `watch` command, which prints changes to keys or passes them to a child process."""
 
-from __future__ import annotations
-
 import sys
 import time
 from os import fsencode

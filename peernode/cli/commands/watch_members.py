@@ -1,7 +1,5 @@
 """The `members watch` command, which prints each membership change or runs a child process for it."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Iterator, Mapping
 from functools import partial
@@ -153,7 +151,7 @@ def roster_with_leaves(context: Context, refusals: set[str], node: Client) -> li
     leaves = []
     try:
         leaves = [leaf for leaf in all_leaves(node) if not leaf.get("replaced")]
-    except (NoDaemon, TimedOut):
+    except NoDaemon, TimedOut:
         raise
     except PeernodeError as refusal:  # as on a witness, or without the grant `read --status`
         if refusal.code not in refusals:

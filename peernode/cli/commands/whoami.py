@@ -1,7 +1,5 @@
 """The `whoami` command, which shows the user that the other commands act as."""
 
-from __future__ import annotations
-
 from ...text.json_bytes import as_json
 from ..global_options import Context, client_command
 

@@ -17,8 +17,6 @@ If a key has conflicting versions, a backup has only the latest. For a file of `
 the file is compressed, and the node frees no space of deleted blobs during a backup.
 """
 
-from __future__ import annotations
-
 import gzip
 import json
 import os

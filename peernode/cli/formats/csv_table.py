@@ -4,8 +4,6 @@ Tables are streamed row by row. The header decides the delimiter, the quotes and
 fit it is an error. Titles above the header and additional columns are reported and skipped.
 """
 
-from __future__ import annotations
-
 import csv
 import re
 from collections.abc import Iterable, Iterator

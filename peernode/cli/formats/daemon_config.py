@@ -3,10 +3,9 @@
 Settings become the defaults of the options, so the command line and environment variables take precedence.
 """
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
+lazy import tomllib
 
 import click
 from click.core import ParameterSource
@@ -65,8 +64,6 @@ def setting_locations(context: click.Context) -> dict[str, str]:
 
 
 def read_settings(path: Path, context: click.Context) -> dict[str, Any]:
-    import tomllib  # only `run --config` needs it
-
     try:
         with path.open("rb") as file:
             content = file.read(CONFIG_BYTES_MAX + 1)

@@ -4,8 +4,6 @@ Variable names are derived from option names, so a new option needs no declarati
 the environment, and the environment overrides the configuration file.
 """
 
-from __future__ import annotations
-
 import os
 import re
 import shlex

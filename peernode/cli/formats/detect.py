@@ -4,8 +4,6 @@ The format is taken from the file name if possible, and otherwise from the first
 JSON Lines and CSV are streamed; files in all other formats are read into memory.
 """
 
-from __future__ import annotations
-
 import os
 import re
 import sys
@@ -14,6 +12,7 @@ from contextlib import closing, contextmanager
 from hashlib import sha256
 from pathlib import Path
 from typing import BinaryIO, NamedTuple
+lazy import sqlite3
 
 from ...client import NewItem, PeernodeError
 from ...text.pasted_input import NotUtf8Error
@@ -265,8 +264,6 @@ def without_repeats(records: Iterator[ImportRecord]) -> Iterator[ImportRecord]:
 
     A table may exceed the memory, so the digests of its rows are kept in a temporary database.
     """
-    import sqlite3  # only these formats need it
-
     try:
         with closing(sqlite3.connect("")) as seen:
             seen.execute(f"PRAGMA cache_size = -{SEEN_CACHE_KIB}")

@@ -6,8 +6,6 @@ untrusted. Each path component is opened relative to its parent and must be a re
 cannot lead outside. Each file is written atomically.
 """
 
-from __future__ import annotations
-
 import fnmatch
 import os
 import secrets

@@ -4,11 +4,11 @@ Nothing is expanded or run. A line that needs a shell, such as `A+=1` or `A=$HOM
 another format, such as `[section]`. As in a shell, the last line that sets a variable wins.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Container, Iterator
 from io import StringIO
+
+lazy from dotenv.parser import parse_stream
 
 from ...client import NewItem
 from .directory import Skipped
@@ -31,8 +31,6 @@ NEXT_ASSIGNED = re.compile(r"(?!-)[^\s=]*+\s++(?:&&\s++)?(?:export\s++)?[A-Z_][A
 
 def read_env(text: str) -> Iterator[NewItem | Skipped]:
     """Yield an item for each variable, and a failure for each line that is not a plain assignment."""
-    from dotenv.parser import parse_stream  # only this format needs it
-
     names = set()
     for name, value, (source, line), is_malformed in parse_stream(StringIO(text, newline=None)):
         if name is None and not is_malformed:  # a comment

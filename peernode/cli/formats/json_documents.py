@@ -3,8 +3,6 @@
 The names of nested objects are joined with `/`, like the components of a path.
 """
 
-from __future__ import annotations
-
 from base64 import b64decode
 from collections.abc import Iterator
 from itertools import chain
@@ -150,7 +148,7 @@ def decode_rows(
             yield NewItem(
                 key if has_plain_keys else b64decode(key, validate=True), b64decode(value, validate=True)
             )
-        except (KeyError, TypeError, ValueError):
+        except KeyError, TypeError, ValueError:
             yield Skipped(
                 location, "the key is missing, or the key or value is not valid base64", is_failure=True
             )

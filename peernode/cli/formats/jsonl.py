@@ -22,8 +22,6 @@ misspellings are noticed. Backups also have lines without a key: see backup_file
 An export that has failed ends with the line {"export": "failed"}. A successful one has only keys.
 """
 
-from __future__ import annotations
-
 import binascii
 import json
 import re

@@ -8,8 +8,6 @@
 The archive is written and read in one pass, so both ends can be pipes.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import re

@@ -5,8 +5,6 @@ result is not a snapshot: a key that changes meanwhile is copied in its old or i
 mixture of both.
 """
 
-from __future__ import annotations
-
 import os
 import re
 import time

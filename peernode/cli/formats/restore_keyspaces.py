@@ -3,8 +3,6 @@
 They must exist before their keys are written, or the writes would implicitly create last-write-wins keyspaces.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Iterable
 from typing import Any

@@ -1,7 +1,5 @@
 """Reads text files in UTF-8, with or without a byte order mark and with any line endings, and parses JSON."""
 
-from __future__ import annotations
-
 import io
 import json
 from functools import lru_cache

@@ -7,19 +7,15 @@ A longer call is written once as *steps*: a generator that yields what a method 
 result. For the blocking client, the two are the same. For the async client, the yielded value is awaited.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Coroutine, Generator
 from functools import wraps
-from typing import TYPE_CHECKING, Any, Concatenate, Generic, ParamSpec, TypeVar, get_args, overload
+from typing import TYPE_CHECKING, Any, Concatenate, get_args, overload
 
 from ..errors import NotFound, PeernodeError
-from .requests import RpcRequest, T
+from .requests import RpcRequest
 
-P = ParamSpec("P")
-ClientType = TypeVar("ClientType", bound=type)
 RequestBuilder = Callable[..., Any]
-Steps = Generator[object, Any, T]
+type Steps[T] = Generator[object, Any, T]
 
 
 class BlockingCaller:
@@ -30,7 +26,7 @@ class AsyncCaller:
     """The base class of a client whose `ClientCall` methods are coroutines."""
 
 
-class ClientCall(Generic[P, T]):
+class ClientCall[**P, T]:
     """Decorator for a method that builds an `RpcRequest`.
 
     `with_calls` replaces it with a method that sends the request and returns the result.
@@ -38,9 +34,12 @@ class ClientCall(Generic[P, T]):
 
     def __init__(self, build_request: Callable[Concatenate[Any, P], RpcRequest[T]]) -> None:
         self.build_request: RequestBuilder = build_request
-        *_, result = get_args(build_request.__annotations__["return"])
-        # Make `help()` show the result type instead of `RpcRequest[T]`.
-        build_request.__annotations__["return"] = None if result is type(None) else result
+
+    def annotate(self, _format: int, /) -> dict[str, Any]:
+        """Return the annotations of the generated method, which show the result type instead of `RpcRequest[T]`."""
+        annotations = self.build_request.__annotations__
+        (result,) = get_args(annotations["return"])
+        return annotations | {"return": None if result is type(None) else result}
 
     if TYPE_CHECKING:
 
@@ -53,7 +52,7 @@ class ClientCall(Generic[P, T]):
         def __get__(self, client: object, _: type) -> Any: ...
 
 
-class ClientSteps(ClientCall[P, T]):
+class ClientSteps[**P, T](ClientCall[P, T]):
     """Decorator for a method that is written as steps. `with_calls` replaces it with a method that runs them."""
 
     def __init__(self, steps: Callable[Concatenate[Any, P], Steps[T]]) -> None:
@@ -61,7 +60,7 @@ class ClientSteps(ClientCall[P, T]):
         super().__init__(builder)
 
 
-def run_steps(steps: Steps[T]) -> T:
+def run_steps[T](steps: Steps[T]) -> T:
     """Run steps whose client is the blocking one."""
     result: Any = None
     try:
@@ -72,7 +71,7 @@ def run_steps(steps: Steps[T]) -> T:
         return value
 
 
-async def await_steps(steps: Steps[T]) -> T:
+async def await_steps[T](steps: Steps[T]) -> T:
     """Run steps whose client is the async one."""
     resume: Callable[[Any], Any] = steps.send
     result = None
@@ -88,7 +87,7 @@ async def await_steps(steps: Steps[T]) -> T:
             resume, result = steps.throw, error
 
 
-def with_calls(client: ClientType) -> ClientType:
+def with_calls[ClientType: type](client: ClientType) -> ClientType:
     """Add a method to the class `client` for each `ClientCall` that it inherits.
 
     The generated methods are ordinary functions, so editors, mocks and `help()` can inspect them.
@@ -99,6 +98,7 @@ def with_calls(client: ClientType) -> ClientType:
             if isinstance(call, ClientCall):
                 method = wraps(call.build_request)(wrapper := make_method(call))
                 wrapper.__code__ = wrapper.__code__.replace(co_name=name)  # for tracebacks
+                wrapper.__annotate__ = call.annotate
                 method.__qualname__ = f"{client.__name__}.{name}"
                 setattr(client, name, method)
     return client

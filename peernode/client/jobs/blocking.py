@@ -1,7 +1,5 @@
 """`Queue`, the job queue of the blocking client."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Coroutine
 
 from ..calls.decorator import BlockingCaller, run_steps, with_calls

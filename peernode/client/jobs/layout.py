@@ -14,11 +14,10 @@ Times are microseconds in 14 hexadecimal digits, and ids have 16.
 import os
 import re
 from hashlib import blake2b
-from typing import Annotated, TypeVar
+from typing import Annotated
 
 import msgspec
 
-T = TypeVar("T")
 Count = Annotated[int, msgspec.Meta(ge=0, le=1 << 32)]
 
 WAITING = b"wait/"
@@ -66,11 +65,11 @@ class WorkerRecord(msgspec.Struct, frozen=True, array_like=True):
     jobs: Annotated[dict[bytes, Entry], msgspec.Meta(max_length=HELD_JOBS_MAX)]
 
 
-def decode(value: bytes, kind: type[T]) -> T | None:
+def decode[T](value: bytes, kind: type[T]) -> T | None:
     """Return a stored value, or None if it is malformed."""
     try:
         return msgspec.msgpack.decode(value, type=kind)
-    except (msgspec.DecodeError, UnicodeDecodeError, RecursionError):
+    except msgspec.DecodeError, UnicodeDecodeError, RecursionError:
         return None
 
 

@@ -6,7 +6,7 @@ from math import inf
 from typing import Any, NamedTuple, TypedDict
 
 from ..calls.decorator import ClientSteps, Steps
-from ..calls.requests import Bytes, Duration, T, seconds, to_bytes
+from ..calls.requests import Bytes, Duration, seconds, to_bytes
 from ..errors import Conflict, PeernodeError
 from ..transaction import TransactionBuffer
 from .layout import (
@@ -223,7 +223,7 @@ class Operations:
             return (yield from self._delete([row for row in rows if row not in gone], are_jobs=are_jobs))
         return len(rows)
 
-    def _transact(self, work: Callable[[TransactionBuffer], Steps[T]]) -> Steps[T]:
+    def _transact[T](self, work: Callable[[TransactionBuffer], Steps[T]]) -> Steps[T]:
         node = self._store.node
         result: T = yield node.transact(
             self._store.keyspace, lambda transaction: self._run(work(transaction)), wait=node.timeout_s

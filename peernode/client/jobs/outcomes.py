@@ -1,7 +1,5 @@
 """A claimed job, the ways in which its run can end, and where each of them moves it."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from enum import StrEnum
 from math import inf

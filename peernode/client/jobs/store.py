@@ -1,7 +1,5 @@
 """Reads and writes the keys of one queue, with either client. Its reads are steps (calls/decorator.py)."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass
 from math import inf

@@ -1,7 +1,5 @@
 """Runs a `Worker` with the blocking client: one thread is its pump, and another watches a short queue."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """Keeps an application's tests away from all nodes that they have not started, if they use the pytest plugin."""
 
-from __future__ import annotations
-
 import socket
 import sys
 from pathlib import Path

@@ -12,8 +12,6 @@ A program that becomes a daemon also closes all descriptors, and its next files 
 therefore checks that its number is still its own.
 """
 
-from __future__ import annotations
-
 import os
 import sys
 from _thread import allocate_lock, start_new_thread
@@ -21,10 +19,7 @@ from collections.abc import Callable
 from errno import EBADF
 from socket import AF_UNIX, socket
 from stat import S_ISSOCK
-from typing import Generic, TypeVar
 from weakref import WeakSet
-
-T = TypeVar("T")
 
 ProcessId = tuple[int, int]
 """Identifies a process: (PID, number of forks since this module was imported)."""
@@ -105,7 +100,7 @@ def after_fork_in_child() -> None:
 os.register_at_fork(after_in_child=after_fork_in_child)
 
 
-class PerProcess(Generic[T]):
+class PerProcess[T]:
     """A process-local value, created by `factory` on first use in each process. Call the object to get it."""
 
     def __init__(self, factory: Callable[[], T]) -> None:

@@ -4,8 +4,6 @@ A client sends nothing else until the login has succeeded. After a failed login,
 the rights that the connection had before, which may be those of the socket's owner.
 """
 
-from __future__ import annotations
-
 import os
 import re
 from codecs import BOM_UTF8

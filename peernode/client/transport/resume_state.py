@@ -5,8 +5,6 @@ membership changes. Events that no member has are reported as lost. A cache subs
 may be stale.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from math import inf
 from typing import Any, Protocol

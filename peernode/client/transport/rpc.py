@@ -3,8 +3,6 @@
 A response is dropped if no caller is waiting for it any more, and so is a request whose turn to be sent has not come.
 """
 
-from __future__ import annotations
-
 from collections import OrderedDict, deque
 from collections.abc import Iterable, MutableSequence, Sized
 from typing import TYPE_CHECKING, Any

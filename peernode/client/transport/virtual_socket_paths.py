@@ -1,7 +1,5 @@
 """Virtual socket paths, which name in-process tunnels to a remote cluster instead of files."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from socket import socket
 from typing import Protocol

@@ -1,7 +1,5 @@
 """Lets a program that has a user, such as the CLI, learn that the blocking client is waiting for the daemon."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from contextvars import ContextVar
 from pathlib import Path

@@ -4,8 +4,6 @@ The certificate is stored in a directory named after the ticket's id. The same t
 the application restarts, even once it has expired for new clients.
 """
 
-from __future__ import annotations
-
 import os
 from contextlib import suppress
 from pathlib import Path

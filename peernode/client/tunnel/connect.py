@@ -1,7 +1,5 @@
 """Opens a TLS connection to whichever cluster member responds first."""
 
-from __future__ import annotations
-
 import os
 from weakref import WeakKeyDictionary
 

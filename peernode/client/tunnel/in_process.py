@@ -4,8 +4,6 @@ They serve blocking, asyncio and trio clients alike. Clients connect through soc
 behind, however the process exits.
 """
 
-from __future__ import annotations
-
 import atexit
 import shutil
 import socket

@@ -1,7 +1,5 @@
 """Logs a tunnel's connection to a member in as a user."""
 
-from __future__ import annotations
-
 from contextlib import suppress
 
 import trio

@@ -1,7 +1,5 @@
 """Keeps a remote client's list of member addresses and revocations current, since any member may be replaced."""
 
-from __future__ import annotations
-
 import trio
 
 from peernode.protocol.errors import ProtocolViolation

@@ -1,7 +1,5 @@
 """Writes the files of a remote client's credential."""
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """The revocations that a remote client or a leaf has learned. A revoked member still has valid certificates."""
 
-from __future__ import annotations
-
 import socket
 from collections.abc import Iterable
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """Forwards each local socket connection to the first cluster member that responds."""
 
-from __future__ import annotations
-
 import signal
 import socket
 from collections.abc import Callable

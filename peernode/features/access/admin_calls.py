@@ -4,8 +4,6 @@ Which calls those are follows from `METHOD_TABLE` and `METHOD_NEEDS`, so a new m
 logged for every client, even one that names no user and so needs no grant.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from math import inf
 from typing import Any

@@ -1,7 +1,5 @@
 """The methods `auth.login` and `auth.whoami`."""
 
-from __future__ import annotations
-
 from typing import TypedDict
 
 from msgspec.structs import replace

@@ -3,8 +3,6 @@
 The certificate holds neither the user nor grants. Both come from the access rows, at each connection.
 """
 
-from __future__ import annotations
-
 from msgspec.structs import replace
 
 from peernode.protocol.errors import RequestError

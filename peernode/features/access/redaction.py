@@ -5,8 +5,6 @@ by its summary unless it is declared public (see diagnostics/findings.py). The r
 on the node that serves the user.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Starts the listeners of access control."""
 
-from __future__ import annotations
-
 from ...api.api import Api
 from .replication import answer_confirmation_requests
 from .user_views import log_changes

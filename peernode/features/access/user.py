@@ -1,11 +1,9 @@
 """The `user.*` methods, with which the owner of the socket manages users, their grants and their credentials."""
 
-from __future__ import annotations
-
 import re
 from base64 import b32encode
 from collections.abc import Callable
-from typing import Annotated, Literal, TypedDict, TypeVar
+from typing import Annotated, Literal, TypedDict
 
 import msgspec
 
@@ -33,7 +31,6 @@ from .limits import PASSWORD_CHARS_MIN
 from .replication import caller_uid, store_change
 from .user_views import GrantView, UserChangeView, UserView, change_view, grant_view, user_view
 
-T = TypeVar("T")
 WaitMs = Annotated[int, msgspec.Meta(ge=0, le=TTL_MS_MAX)]
 Limit = Annotated[int, msgspec.Meta(ge=1)]
 PASSWORD_RANDOM_BYTES = 32
@@ -209,7 +206,7 @@ def check_user_name(name: str) -> RequestError | None:
     return None
 
 
-def _store(
+def _store[T](
     api: Api,
     row: AccessRow,
     wait_ms: int,

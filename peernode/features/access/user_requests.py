@@ -1,7 +1,5 @@
 """Adapts the parameters and the response of an allowed RPC request to the user who made it."""
 
-from __future__ import annotations
-
 from hashlib import sha256
 from typing import Any
 

@@ -1,9 +1,7 @@
 """Describes users and their changes for responses and for the audit log. No view contains a hash."""
 
-from __future__ import annotations
-
 from itertools import islice
-from typing import NotRequired, TypedDict, TypeVar
+from typing import NotRequired, TypedDict
 
 from peernode.protocol.access.directory import User
 from peernode.protocol.access.rights import Permission
@@ -19,9 +17,6 @@ class Provenance(TypedDict):
     """`from_revoked` is present if a member that is now revoked made the change, or added a part of the user."""
 
     from_revoked: NotRequired[bool]
-
-
-View = TypeVar("View", bound=Provenance)
 
 
 class GrantView(Provenance):
@@ -132,7 +127,7 @@ def is_from_revoked(api: Api, row_id: bytes, row: AccessRow) -> bool:
     return is_rewritten and row.author.node in bans.banned_names()
 
 
-def _marked(view: View, is_marked: bool) -> View:
+def _marked[View: Provenance](view: View, is_marked: bool) -> View:
     if is_marked:
         view["from_revoked"] = True
     return view

@@ -5,8 +5,6 @@ chunk was found, because other blobs may share that chunk. A *scrub* reads every
 runs once a day, and also after each start, because a node may never run for a whole day.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import suppress
 from functools import partial

@@ -5,8 +5,6 @@ this information. Each record is an empty file in `chunks/bases/`, named `KEYSPA
 and its base. A missing or stale record only costs traffic.
 """
 
-from __future__ import annotations
-
 from contextlib import suppress
 from functools import partial
 

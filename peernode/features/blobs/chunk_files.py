@@ -9,8 +9,6 @@ Every system call hands the GIL to another thread, so the methods make as few as
 
 # ruff: noqa: PTH105, PTH116 - building a Path costs more than these system calls
 
-from __future__ import annotations
-
 import errno
 import os
 import re

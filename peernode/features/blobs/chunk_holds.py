@@ -4,8 +4,6 @@ Each is an empty file in `chunks/holds/`: a promise to a writer is named `KEYSPA
 suspends collection. All methods block, and raise `OSError`.
 """
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import NamedTuple
 

@@ -11,8 +11,6 @@ reported data loss is repaired or acknowledged.
 Unneeded chunks stay briefly to save transfers, but safety does not depend on that.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Iterable, Iterator
 from contextlib import contextmanager, suppress

@@ -4,12 +4,9 @@ Code that is about to rely on a chunk *claims* it. A claim protects the chunk fr
 for deletions that have already begun. Later collections find the chunk through the catalog.
 """
 
-from __future__ import annotations
-
 from collections import Counter, defaultdict
 from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
-from typing import TypeVar
 
 import trio
 
@@ -23,8 +20,6 @@ from .chunk_files import NO_SPACE_ERRNOS, ChunkFiles, CorruptChunk, NoSpace
 from .limits import BLOB_PACED_SYNC_BYTES, BLOB_THREADS_MAX
 from .pacer import Pacer
 from .types import BlobCounters, BlobError, no_space, unavailable
-
-T = TypeVar("T")
 
 
 class ChunkDisk:
@@ -44,7 +39,7 @@ class ChunkDisk:
         self._deleting: trio.Event | None = None
         self._threads = trio.Semaphore(BLOB_THREADS_MAX)
 
-    async def run(self, work: Callable[[], T]) -> T:
+    async def run[T](self, work: Callable[[], T]) -> T:
         """Call `work` in a thread, and return its result."""
         results: list[T] = []
         try:

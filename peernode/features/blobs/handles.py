@@ -1,7 +1,5 @@
 """Uploads and pins that a connection holds open. They end when the client closes them or disconnects."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 

@@ -7,8 +7,6 @@ Only linked members count as holders, and the last member of a cluster may leave
 two members cannot leave by counting on each other.
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Collection
 from contextlib import suppress
 from itertools import compress

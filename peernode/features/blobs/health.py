@@ -1,7 +1,5 @@
 """The check of `health` for blobs."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from ...api.api import Api, escape_non_utf8

@@ -1,7 +1,5 @@
 """Finds the keyspace of a request that concerns a blob."""
 
-from __future__ import annotations
-
 from peernode.protocol.errors import RequestError
 
 from ...api.api import Api

@@ -4,11 +4,9 @@ A request that waits for the disk or for other members runs in a task of its own
 requests and bytes bound these tasks.
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 from contextlib import ExitStack, nullcontext
-from typing import Annotated, TypedDict, TypeVar
+from typing import Annotated, TypedDict
 
 import msgspec
 
@@ -37,7 +35,6 @@ from .service import blob_service
 from .types import BlobError, Replication
 from .uploads import Upload
 
-T = TypeVar("T")
 CHUNKS_AT_ONCE_MAX = 256
 """The chunks of an offer that are decoded and looked up in one step."""
 WaitMs = Annotated[int, msgspec.Meta(ge=0, le=BLOB_WAIT_MS_MAX)]
@@ -269,7 +266,7 @@ def get(api: Api, params: BlobGet, respond: Responder[ChunkResponse]) -> None:
     _run(api, params.keyspace, work, respond)
 
 
-def _run_on_upload(
+def _run_on_upload[T](
     api: Api,
     sink: NotificationSink,
     params: BlobChunks | BlobPut | BlobReplicate,
@@ -283,7 +280,7 @@ def _run_on_upload(
     _run(api, params.keyspace, with_upload, respond)
 
 
-def _run(api: Api, name: str, work: Callable[[int], Awaitable[T]], respond: Responder[T]) -> None:
+def _run[T](api: Api, name: str, work: Callable[[int], Awaitable[T]], respond: Responder[T]) -> None:
     """Call `work` in a new task with the id of the keyspace `name`, and respond with its result or its error."""
 
     async def task(keyspace: int) -> None:

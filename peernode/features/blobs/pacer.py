@@ -4,8 +4,6 @@ Writes to a keyspace that has blobs do not count, because their client is usuall
 do the uploads of leaves, the node's own records and the status reports of `files` and `sql` commands.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager

@@ -8,8 +8,6 @@ A writer that may have lost entries refuses to declare anything. A promise to a 
 forgotten ends once this node has caught up with all remaining members.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from contextlib import suppress
 from functools import partial

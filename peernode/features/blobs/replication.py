@@ -1,7 +1,5 @@
 """Has other members copy an upload while it arrives, and obtains their promises to keep the finished blob."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 
 import msgspec

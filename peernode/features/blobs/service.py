@@ -1,7 +1,5 @@
 """The daemon's interface to blobs, `BlobService`. docs/internals/blobs.md explains the rules that it keeps."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import ExitStack, contextmanager, suppress
 

@@ -1,7 +1,5 @@
 """The results and errors of the blob service."""
 
-from __future__ import annotations
-
 from typing import NamedTuple, TypedDict
 
 import msgspec

@@ -1,7 +1,5 @@
 """Receives blobs from clients, and admits the writes that name them."""
 
-from __future__ import annotations
-
 from collections import Counter, defaultdict
 from collections.abc import Callable, Collection, Iterator, Sequence
 from contextlib import contextmanager

@@ -4,8 +4,6 @@ Usually the client's open upload has already made the necessary copies, and the 
 reference that the client merely copied from another value, the other members are first asked to keep the blob.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from contextlib import ExitStack
 from functools import partial

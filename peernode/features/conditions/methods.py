@@ -1,7 +1,5 @@
 """Gives the RPC methods that can have a condition the form that runs it on the decider."""
 
-from __future__ import annotations
-
 from functools import partial
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Sends service calls (sharding/services.py) to the decider, and executes those that the core hands to this node."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import partial
 
@@ -40,7 +38,7 @@ def decide(api: Api, call: ServiceCall, mode: ConditionMode, on_decided: OnDecid
 
     try:
         body = msgspec.msgpack.encode(call)
-    except (OverflowError, UnicodeError):
+    except OverflowError, UnicodeError:
         on_decided(UNENCODABLE, None)
     else:
         api.dispatch(Decide(on_outcome, body, mode, call.is_write))

@@ -1,7 +1,5 @@
 """The finding of `health` about a responder that is too busy to take requests."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from ...api.api import Api

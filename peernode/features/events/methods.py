@@ -9,8 +9,6 @@ It would otherwise be told that they were lost, once no node has them. Each even
 and `PositionUpdates` sends it to the subscribers whose topics are quiet.
 """
 
-from __future__ import annotations
-
 from base64 import b64decode, b64encode
 from functools import partial
 from math import inf

@@ -6,8 +6,6 @@ the time at which the subscription began, so that the next daemon on the same ma
 age.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from functools import cache
 from math import inf

@@ -5,8 +5,6 @@ whether the next one follows. protocol/features/events/permits.py explains why a
 permission (a permit) to start.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from functools import partial
 from typing import Annotated, NamedTuple, NotRequired, TypedDict

@@ -1,7 +1,5 @@
 """The methods `kv.history`, `kv.erase` and `kv.retain`."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Annotated, TypedDict
 

@@ -6,8 +6,6 @@
 - Each write is conditional on the version that was judged, and keeps the value that it replaces.
 """
 
-from __future__ import annotations
-
 from functools import partial
 from typing import Literal, NamedTuple
 

@@ -8,8 +8,6 @@ Such a method runs unchanged, on a view of the `Api` whose `dispatch` adds the r
 - A conditional write that the decider has executed names the version that it has replaced.
 """
 
-from __future__ import annotations
-
 import pwd
 from collections.abc import Callable
 from functools import lru_cache

@@ -7,8 +7,6 @@ The thief of a leaf learns the members' addresses. Until the leaf's removal has 
 also forge its tags, status and answers, and make a resumed watch start over in a keyspace that the leaf may write.
 """
 
-from __future__ import annotations
-
 from functools import partial
 from math import inf
 

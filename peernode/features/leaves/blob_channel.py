@@ -4,8 +4,6 @@ A leaf's fetcher asks for the blobs that its rows name. A member asks for the bl
 holds back meanwhile. Both ends serve a chunk only as a part of a blob that a key within the leaf's grants refers to.
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 from functools import partial
 from itertools import count

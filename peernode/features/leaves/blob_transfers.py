@@ -8,8 +8,6 @@ The member remembers for `LEAF_BLOB_RESUME_S`, in memory, which chunks a leaf ha
 same member. Each user may transfer `LEAF_BLOB_BYTES_PER_S` in each direction.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from contextlib import ExitStack
 from itertools import islice

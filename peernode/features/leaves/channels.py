@@ -1,7 +1,5 @@
 """The channels of the leaf link. An end ignores the channels that it does not know."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import partial
 

@@ -1,7 +1,5 @@
 """Channel 0 of the leaf link, which carries the replication messages of `protocol/features/leaves/`."""
 
-from __future__ import annotations
-
 from functools import partial
 
 from peernode.protocol.features.leaves.link import (

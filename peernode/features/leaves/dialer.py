@@ -4,8 +4,6 @@ The leaf tries all addresses in random order, and pauses between rounds with jit
 costs about 5 kB, so an address that has refused the leaf after one also gets a pause of its own.
 """
 
-from __future__ import annotations
-
 import ssl
 from functools import partial
 from math import inf

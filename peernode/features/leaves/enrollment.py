@@ -4,8 +4,6 @@ Each ticket gets a subdirectory of `uplink` with a new key and its certificate, 
 use. So enrolling again is atomic, and an earlier ticket that is still in a unit file is recognized and ignored.
 """
 
-from __future__ import annotations
-
 import shutil
 
 import trio

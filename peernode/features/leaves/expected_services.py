@@ -4,8 +4,6 @@ If a command was never installed, a grant is the only sign that it is missing. A
 synchronized directory implies a `files` command, because nothing else uses those keys.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Collection, Iterator, Sequence
 

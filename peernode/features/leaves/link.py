@@ -8,12 +8,10 @@ An empty ENVELOPE is a ping. The ends of an idle link ping alternately. That cos
 response, and still shows each end that the other's process is running.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
-from typing import Annotated, NamedTuple, TypeVar
+from typing import Annotated, NamedTuple
 
 import msgspec
 import trio
@@ -29,8 +27,6 @@ from ...net.compression import FrameCompression
 from ...net.lingering_close import lingering_close
 from ...net.tls_stream import RECORD_BYTES_MAX, TlsStream
 from .limits import LEAF_PART_BYTES, LEAF_QUEUE_BYTES_MAX, LEAF_WINDOW_BITS
-
-T = TypeVar("T")
 
 LEAF_PREFIX = b"L"
 DETAIL_CHARS_MAX = 500
@@ -260,7 +256,7 @@ class LeafLink:
         return self._compression.pack(packed) if self._compression else packed, on_sent
 
 
-def decode(content: bytes, message_type: type[T]) -> T:
+def decode[T](content: bytes, message_type: type[T]) -> T:
     """Decode a message from the other end of a leaf link. Raises `ProtocolViolation`."""
     with rejecting_malformed("a malformed message"):
         return msgspec.msgpack.decode(content, type=message_type)

@@ -1,7 +1,5 @@
 """`leaf.list`: lists the leaves that have contacted any member, with their status reports and problems."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Iterable, Sequence
 from contextlib import suppress

@@ -4,8 +4,6 @@ These messages travel only as text, so the phrases are part of the protocol. The
 of a message is reworded.
 """
 
-from __future__ import annotations
-
 MEMBER_TROUBLE = "this leaf may miss changes, because its member"
 """The prefix of those problems in a leaf's status report that concern the member it connects to."""
 

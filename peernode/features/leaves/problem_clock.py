@@ -8,8 +8,6 @@ episode has lasted.
 For sites that are switched off at times, the current absence and the other problems are also measured separately.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Mapping, Sequence
 from contextlib import suppress
 from math import inf

@@ -4,8 +4,6 @@ Requests travel in one direction only. The channel has no message with which a l
 event, or receive an answer.
 """
 
-from __future__ import annotations
-
 import msgspec
 
 from peernode.protocol.features.events.messages import (

@@ -4,8 +4,6 @@ These rules bind every client of a leaf, in addition to its own login. They only
 its writes uploadable: the members enforce the grants themselves.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable
 

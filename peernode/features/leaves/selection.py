@@ -1,7 +1,5 @@
 """Lists the leaves to which a request can be sent, with the users and tags by which it selects them."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterator, Mapping
 

@@ -1,7 +1,5 @@
 """Decides what is wrong with each site, from its leaf's status report and those of the members' sync processes."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from typing import NamedTuple

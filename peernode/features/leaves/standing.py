@@ -1,7 +1,5 @@
 """Answers the leaves that ask whether this member is up to date. One survey of the members serves all of them."""
 
-from __future__ import annotations
-
 from functools import partial
 
 import trio

@@ -4,8 +4,6 @@ The stored reports of `peernode files` on a member have only the checksum of its
 must be asked. That happens only after a checksum has changed, so an idle cluster sends no requests.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Iterable
 from math import inf

@@ -4,8 +4,6 @@ Each summary costs the leaf traffic, and the members a replicated write. It ther
 sent only when it has changed. A member treats it as untrusted text, of which it stores a bounded amount.
 """
 
-from __future__ import annotations
-
 import re
 from collections import deque
 from collections.abc import Iterator

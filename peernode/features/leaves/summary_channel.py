@@ -1,7 +1,5 @@
 """The channel on which a leaf sends its status report, and its member sends its own name and any problem it has."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 from itertools import count
 

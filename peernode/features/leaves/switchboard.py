@@ -1,7 +1,5 @@
 """Connects a daemon's leaf links to the handlers of their channels, and paces the work that the links cause."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from functools import partial
 from itertools import count

@@ -1,7 +1,5 @@
 """A token bucket, which limits the rate of a leaf's status reports, tag changes and answers to requests."""
 
-from __future__ import annotations
-
 
 class TokenBucket:
     """A rate limiter that gains a token in each `interval_s`, and holds at most `burst` of them."""

@@ -4,8 +4,6 @@ A member cannot connect to a leaf. So if the only member changes its host name o
 that time never learns the new address.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import suppress
 

@@ -1,7 +1,5 @@
 """Decides on which topics a leaf may receive the members' requests."""
 
-from __future__ import annotations
-
 from peernode.protocol.access.rights import Level, Permission, Scope
 from peernode.protocol.types import NodeId
 

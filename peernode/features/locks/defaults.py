@@ -1,7 +1,5 @@
 """Chooses the default lease of a lock from the network profiles of this node, the voters and their relays."""
 
-from __future__ import annotations
-
 from peernode.protocol.errors import RequestError
 from peernode.protocol.keyspaces.definitions import LOCKS_KEYSPACE
 from peernode.protocol.keyspaces.voter_selection import pick_voters

@@ -10,8 +10,6 @@ Clones of a running virtual machine share a boot id, but not a monotonic clock. 
 therefore counts only as far as the wall clock confirms it.
 """
 
-from __future__ import annotations
-
 import os
 from contextlib import suppress
 from pathlib import Path

@@ -10,14 +10,11 @@ snapshot, the node only waits longer. Before a takeover, the node waits for `CLO
 because time services can make its clock run that much faster than the holder's.
 """
 
-from __future__ import annotations
-
 from collections import OrderedDict
 from collections.abc import Iterable
 from functools import partial
 from hashlib import blake2b
 from itertools import islice
-from typing import TypeVar
 
 import trio
 
@@ -34,9 +31,6 @@ from ...api.api import Api, FeatureState
 from .lease_file import LeaseFile, LockObservation
 from .limits import LOCKS_WATCHED_MAX
 from .queue import QUEUES
-
-K = TypeVar("K")
-T = TypeVar("T")
 
 CURRENT_KEYSPACE = -1
 """A placeholder keyspace id for the keyspace that the name `locks` currently resolves to."""
@@ -181,7 +175,7 @@ def digest_of(full_key: LockFullKey) -> bytes:
     return blake2b(b"%x/%b" % full_key, digest_size=16).digest()
 
 
-def put_lru(cache: OrderedDict[K, T], key: K, value: T) -> None:
+def put_lru[K, T](cache: OrderedDict[K, T], key: K, value: T) -> None:
     """Insert an item into an LRU map as the newest, and evict the oldest if the map is over its limit."""
     cache[key] = value
     cache.move_to_end(key)

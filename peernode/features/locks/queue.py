@@ -9,8 +9,6 @@ ticket. So the lease counts from the request that won it, and a client that has 
 that it would never release. It merely loses its place, because it does not ask again.
 """
 
-from __future__ import annotations
-
 from collections import OrderedDict
 from collections.abc import Callable
 from dataclasses import dataclass, field

@@ -1,7 +1,5 @@
 """The method `lock.acquire`, which tries to take a lock at once, or at the client's turn (see queue.py)."""
 
-from __future__ import annotations
-
 from typing import Annotated, Any
 
 import msgspec

@@ -1,7 +1,5 @@
 """The check of `health` for sharded keyspaces. Those that only `doctor` makes are in placement_checks.py."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Iterator
 from shlex import quote

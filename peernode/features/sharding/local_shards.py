@@ -1,7 +1,5 @@
 """Sizes and replication lag of this node's shard replicas. Replicas of dropped keyspaces are left out."""
 
-from __future__ import annotations
-
 from collections import Counter
 
 from peernode.protocol.features.sharding.replicas.messages import ReplicaState

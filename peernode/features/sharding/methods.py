@@ -3,8 +3,6 @@
 A method without such a form runs on the root store, which rejects the name.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import partial
 from importlib import import_module

@@ -1,7 +1,5 @@
 """The RPC methods that span the shards of a keyspace: they split a request by shard, and merge the responses."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from operator import itemgetter
 from typing import Any

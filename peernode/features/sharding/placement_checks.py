@@ -1,7 +1,5 @@
 """The checks of `peernode doctor` for sharded keyspaces. Missing replicas are reported by health.py."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import suppress
 from shlex import quote

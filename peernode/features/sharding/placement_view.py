@@ -1,7 +1,5 @@
 """Describes for clients where the shards of a keyspace are, as far as this node knows."""
 
-from __future__ import annotations
-
 from collections import Counter
 
 from peernode.protocol.features.sharding.placement.assignments import ZONE_TAG

@@ -1,7 +1,5 @@
 """The addresses at which the members tell Redis Cluster clients to connect."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from typing import NamedTuple
 

@@ -3,8 +3,6 @@
 A forwarded request and its response only pass through this node's memory. They are not stored, cached or logged.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict, deque
 from collections.abc import Callable
 from functools import partial
@@ -207,7 +205,7 @@ class ServiceRouter:
 
         try:
             body = msgspec.msgpack.encode(call)
-        except (OverflowError, UnicodeError):
+        except OverflowError, UnicodeError:
             respond(UNENCODABLE, list)
             return
         if not is_long_poll:

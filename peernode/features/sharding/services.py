@@ -5,12 +5,9 @@ A service takes the replica's `Api`, its parameters and a callback. It calls the
 `NOT_HERE` means that nothing was done, and has the call routed again.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import cache
 from importlib import import_module
-from operator import attrgetter
 from typing import NamedTuple
 
 import msgspec
@@ -79,7 +76,7 @@ def load_service(name: str) -> Service:
         module_name, _, function_name = SERVICE_TABLE[name].rpartition(".")
         module = import_module(module_name)
         function = getattr(module, function_name)
-    return Service(function, attrgetter(list(function.__annotations__.values())[1])(module))
+    return Service(function, list(function.__annotations__.values())[1])
 
 
 def decode_call(body: bytes) -> ServiceCall | RequestError:

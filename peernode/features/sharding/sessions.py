@@ -1,7 +1,5 @@
 """Runs the parts of an RPC request on their shards, within the client's session."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from functools import partial
 from typing import Any

@@ -1,7 +1,5 @@
 """A view of the `Api` for one shard replica, on which the ordinary RPC methods run unchanged."""
 
-from __future__ import annotations
-
 from peernode.protocol.features.sharding.replicas.local_replicas import NOT_HERE
 from peernode.protocol.features.sharding.replicas.messages import ReplicaState
 from peernode.protocol.features.sharding.replicas.replica import ShardReplica

@@ -1,7 +1,5 @@
 """This node's replica of a shard, as the API and the frontends use it."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 import msgspec

@@ -1,7 +1,5 @@
 """Runs `store.check` on the replicas from which this node would list the keys of sharded keyspaces."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 from peernode.protocol.errors import RequestError

@@ -4,8 +4,6 @@ Waiting for a keyspace takes one request for each shard. So that many calls cost
 *round* of these requests at a time, which serves all calls that arrived before it began.
 """
 
-from __future__ import annotations
-
 from weakref import WeakValueDictionary
 
 import msgspec

@@ -10,8 +10,6 @@ writes as before. Only a shard's replicas know what a checkpoint lists. A node w
 background and prunes a later response, so that no request waits for a shard that it does not use.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 
 import msgspec

@@ -4,8 +4,6 @@ protocol/tokens/session.py says what a summary is. A node that receives one asks
 waits for that. This may be more than the token stood for, and is never less if all of its sources have answered.
 """
 
-from __future__ import annotations
-
 from base64 import urlsafe_b64decode
 from functools import partial
 from typing import Any

@@ -4,8 +4,6 @@ Polls are sent by a background task. A local replica responds to them immediatel
 block the event loop.
 """
 
-from __future__ import annotations
-
 from functools import partial
 from typing import Any
 

@@ -1,7 +1,5 @@
 """The configuration of the DNS frontend. This module imports no DNS library."""
 
-from __future__ import annotations
-
 import socket
 from collections.abc import Sequence
 
@@ -11,10 +9,8 @@ from ...net.listen_addresses import Listener
 
 DEFAULT_PORT = 8600
 DEFAULT_DOMAIN = "peernode.internal"
-IP_PKTINFO = 8
-"""Linux's number for the option, which the module `socket` has only from Python 3.12."""
 RECEIVE_DESTINATION = {
-    socket.AF_INET: (socket.IPPROTO_IP, IP_PKTINFO),
+    socket.AF_INET: (socket.IPPROTO_IP, socket.IP_PKTINFO),
     socket.AF_INET6: (socket.IPPROTO_IPV6, socket.IPV6_RECVPKTINFO),
 }
 """The socket option that reports a datagram's destination. It acts on arrival, so set it before `bind`."""

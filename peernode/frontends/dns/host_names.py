@@ -7,8 +7,6 @@ A lookup that times out holds a thread for many seconds. Each *owner*, a service
 entries and queues, and names whose last lookup was slow use other threads than the rest.
 """
 
-from __future__ import annotations
-
 import socket
 from collections import OrderedDict
 from dataclasses import dataclass, field

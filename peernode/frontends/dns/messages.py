@@ -4,8 +4,6 @@ It uses dnspython's parser and renderer, but not `dns.message`, which decodes ev
 import a module for each unknown class and type, and remembers the result without a limit.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from typing import NamedTuple
 

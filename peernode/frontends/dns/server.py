@@ -5,8 +5,6 @@ wait for more. The hosts that have queries waiting take turns. A flood therefore
 queue.
 """
 
-from __future__ import annotations
-
 import socket
 from contextlib import closing, suppress
 from typing import Any

@@ -9,14 +9,12 @@ The parents of these names exist without records. NXDOMAIN for one of them would
 A target spells its address so that it resolves on every node, also just after its instance or member has gone.
 """
 
-from __future__ import annotations
-
 import struct
 from collections import OrderedDict
 from contextlib import suppress
 from functools import lru_cache
 from ipaddress import IPv4Address, IPv6Address
-from typing import NamedTuple, TypeVar
+from typing import NamedTuple
 from weakref import WeakValueDictionary
 
 import trio
@@ -41,7 +39,6 @@ from ...service_keys import is_dns_label, offered
 from .host_names import Address, HostNames, parse_address
 from .messages import Query, Response
 
-T = TypeVar("T")
 ADDRESS_TYPES = {4: A, 6: AAAA}
 """The record type for each version of IP."""
 READ_REUSE = 4
@@ -214,7 +211,7 @@ class Zone:
         answer = ((query.name, record(SRV, rdata)) for rdata in data)
         return Response(rcode.NOERROR, answer, (), additional) if chosen else None
 
-    def _shuffled(self, weights: dict[T, int]) -> list[T]:
+    def _shuffled[T](self, weights: dict[T, int]) -> list[T]:
         """Return the keys in a random order, in which each is first in proportion to its weight."""
         return sorted(weights, key=lambda choice: self._random.expovariate(weights[choice]))[:DNS_ANSWERS_MAX]
 

@@ -4,8 +4,6 @@ A socket method names its answer in `Responder[...]`. A route has the answer of 
 `Annotated[HttpResponse, ANSWER]`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from importlib import import_module
 from typing import Annotated, Any, NotRequired, TypedDict, get_args, get_type_hints

@@ -1,7 +1,5 @@
 """Calls API methods on behalf of HTTP routes, and converts query strings to their parameters."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from contextlib import closing
 from functools import partial

@@ -4,8 +4,6 @@ Each request is judged by its own Authorization header, because a proxy sends th
 connection. The connection keeps the login of its latest request, and is closed when that login ends.
 """
 
-from __future__ import annotations
-
 import re
 from base64 import b64decode
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """HTTP routes that list the instances of services, for programs and for Prometheus."""
 
-from __future__ import annotations
-
 from typing import Annotated, TypedDict
 
 from ...api.api import Api

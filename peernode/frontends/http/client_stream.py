@@ -4,8 +4,6 @@ trio's streams return to the scheduler in every call, which costs as much as ser
 `trio.SSLStream` cannot close only its sending side, which a server must do before it discards a refused request.
 """
 
-from __future__ import annotations
-
 import socket
 from contextlib import suppress
 

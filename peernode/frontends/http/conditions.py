@@ -5,8 +5,6 @@ second, and a write from another node can arrive after a later date was served. 
 section 14.2 allows, because values are small.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Mapping
 from dataclasses import replace
@@ -98,6 +96,6 @@ def _is_modified_since(field: str, current: Validators | None) -> bool:
         return False
     try:
         date = parsedate_to_datetime(field)
-    except (ValueError, OverflowError):
+    except ValueError, OverflowError:
         return False
     return current.modified_ms // 1000 > date.replace(tzinfo=date.tzinfo or UTC).timestamp()

@@ -1,7 +1,5 @@
 """The configuration and the Host check of the HTTP frontend. This module imports no HTTP library."""
 
-from __future__ import annotations
-
 from contextlib import suppress
 from dataclasses import dataclass
 from functools import lru_cache

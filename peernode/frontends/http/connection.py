@@ -1,7 +1,5 @@
 """One HTTP/1.1 server connection, with timeouts and bounded buffers."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable
 from contextlib import suppress

@@ -6,8 +6,6 @@ addresses, and Origin with every method but GET and HEAD (https://fetch.spec.wha
 neither header, and so need no CSRF token.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 
 from peernode.protocol.errors import RequestError

@@ -4,8 +4,6 @@ Bytes that are valid UTF-8 are a string. Any bytes can be given in base64, in a 
 same holds for a list of byte strings as a whole.
 """
 
-from __future__ import annotations
-
 from base64 import b64decode, b64encode
 from collections.abc import Mapping
 from typing import Any

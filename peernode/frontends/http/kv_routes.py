@@ -3,8 +3,6 @@
 A key is a resource, its value is the body, and its version is the ETag (RFC 9110, 13).
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from http import HTTPStatus
 from typing import Annotated, Any, TypedDict

@@ -4,8 +4,6 @@ A port that requires no credentials listens only on loopback addresses, so the k
 client. Root, the daemon's user and the members of --socket-group are admitted.
 """
 
-from __future__ import annotations
-
 import grp
 import os
 import pwd
@@ -50,5 +48,5 @@ def is_member(uid: int, group: str) -> bool:
     try:
         user, gid = pwd.getpwuid(uid), group_id(group)
         return user.pw_gid == gid or user.pw_name in grp.getgrgid(gid).gr_mem
-    except (KeyError, ValueError):  # there is no such user or group
+    except KeyError, ValueError:  # there is no such user or group
         return False

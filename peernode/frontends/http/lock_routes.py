@@ -1,7 +1,5 @@
 """The routes /v1/locks. An HTTP client has no lasting connection, so its fencing token identifies it."""
 
-from __future__ import annotations
-
 from typing import Annotated, Any, NotRequired, TypedDict
 
 import trio

@@ -1,7 +1,5 @@
 """The request and response types of HTTP routes, and errors in the problem+json format (RFC 9457)."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Mapping
 from dataclasses import dataclass, field
 from http import HTTPStatus

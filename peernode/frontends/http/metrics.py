@@ -1,12 +1,9 @@
 """The /metrics route, as documented in docs/reference/metrics.md. No metric requires a scan of the store."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import suppress
 from itertools import accumulate
-from typing import TypeVar
 
 from prometheus_client import CollectorRegistry, ProcessCollector
 from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, HistogramMetricFamily, Metric
@@ -33,8 +30,6 @@ from .api_adapter import call_for
 from .messages import HttpRequest, HttpResponse
 
 OPEN_METRICS = "application/openmetrics-text"
-Labels = TypeVar("Labels", bound=tuple[str, ...])
-"""The values of the labels of one series."""
 LEAF_GAUGES: dict[str, tuple[str, Callable[[Leaf], float | None]]] = {
     "leaf_away_seconds": ("Time since a leaf's last contact.", lambda leaf: leaf["away_ms"] / 1000),
     "leaf_problem_seconds": ("How long a site has had any problem.", lambda leaf: leaf["problem_ms"] / 1000),
@@ -359,23 +354,31 @@ def usage_metrics(api: Api) -> Iterator[Metric]:
     yield gauge("cache_bytes", "Total size of the entries in the local cache.", api.shared.cache.bytes_held)
 
 
-def gauge(name: str, help_text: str, values: float | Mapping[Labels, float], *labels: str) -> Metric:
+def gauge[Labels: tuple[str, ...]](
+    name: str, help_text: str, values: float | Mapping[Labels, float], *labels: str
+) -> Metric:
     return with_samples(GaugeMetricFamily(f"peernode_{name}", help_text, labels=labels), values)
 
 
-def counter(name: str, help_text: str, values: float | Mapping[Labels, float], *labels: str) -> Metric:
+def counter[Labels: tuple[str, ...]](
+    name: str, help_text: str, values: float | Mapping[Labels, float], *labels: str
+) -> Metric:
     return with_samples(CounterMetricFamily(f"peernode_{name}", help_text, labels=labels), values)
 
 
-def with_samples(
+def with_samples[Labels: tuple[str, ...]](
     family: GaugeMetricFamily | CounterMetricFamily, values: float | Mapping[Labels, float]
 ) -> Metric:
-    for labels, value in values.items() if isinstance(values, Mapping) else [((), values)]:
+    samples: Iterable[tuple[tuple[str, ...], float]]
+    samples = values.items() if isinstance(values, Mapping) else [((), values)]
+    for labels, value in samples:
         family.add_metric(labels, float(value))
     return family
 
 
-def histogram(name: str, help_text: str, series: Mapping[Labels, DurationHistogram], *labels: str) -> Metric:
+def histogram[Labels: tuple[str, ...]](
+    name: str, help_text: str, series: Mapping[Labels, DurationHistogram], *labels: str
+) -> Metric:
     family = HistogramMetricFamily(f"peernode_{name}", help_text, labels=labels)
     bounds = [*map(str, BUCKET_BOUNDS_S), "+Inf"]
     for values, durations in series.items():

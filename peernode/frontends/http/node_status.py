@@ -1,7 +1,5 @@
 """HTTP routes for operators: liveness and readiness probes, status, health, members and service discovery."""
 
-from __future__ import annotations
-
 from typing import Annotated
 
 from peernode.protocol.access.directory import DAMAGED_USERS

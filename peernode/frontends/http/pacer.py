@@ -4,8 +4,6 @@ Trio runs every runnable task before it polls sockets and timers again, so hundr
 together would add up to one long pause. They share a time slice instead, which is renewed once per pass of the loop.
 """
 
-from __future__ import annotations
-
 import trio
 
 from ...limits import HTTP_SLICE_S

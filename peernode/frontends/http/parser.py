@@ -5,8 +5,6 @@ It therefore never sees the stream as a whole: each head and each chunked body g
 requests stay in the buffer as bytes until their turn.
 """
 
-from __future__ import annotations
-
 import re
 from http import HTTPStatus
 from typing import NamedTuple
@@ -140,7 +138,7 @@ class ChunkedBody:
             end, size = buffer.find(b"\n", 0, 2) + 1 or buffer.find(b"\n\r\n") + 1 or len(buffer), len(body)
             try:
                 self._parser.feed_data(buffer[:end])
-            except (HttpParserError, HttpParserUpgrade):
+            except HttpParserError, HttpParserUpgrade:
                 raise malformed("a chunk is malformed") from None
             del buffer[:end]
             self._framing_bytes = 0 if len(body) > size else self._framing_bytes + end

@@ -1,7 +1,5 @@
 """The table of HTTP routes, and the OpenAPI document that is generated from it and the handlers' types."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 from functools import cache
 from typing import Any, NamedTuple

@@ -1,7 +1,5 @@
 """The route /v1/rpc/{method}, which calls the methods of `METHOD_TABLE`, and shorter routes for common calls."""
 
-from __future__ import annotations
-
 from typing import Annotated, Any, TypedDict
 
 import msgspec

@@ -1,7 +1,5 @@
 """The HTTP server: accepts a limited number of connections, and starts a session for each."""
 
-from __future__ import annotations
-
 import socket
 from contextlib import closing
 

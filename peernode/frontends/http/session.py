@@ -1,7 +1,5 @@
 """Serves the requests of one HTTP connection: checks who may send them, and passes them to their routes."""
 
-from __future__ import annotations
-
 from contextlib import suppress
 from http import HTTPStatus
 from urllib.parse import parse_qsl, unquote_to_bytes

@@ -6,8 +6,6 @@ written only after the kernel has accepted the previous one. A slow client's bac
 event replay buffer, and is not queued per client.
 """
 
-from __future__ import annotations
-
 from base64 import urlsafe_b64decode, urlsafe_b64encode
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from typing import Any
@@ -121,7 +119,7 @@ class PublisherCursors:
     def resume(self, token: str) -> list[StreamCursor]:
         try:
             cursors = msgspec.msgpack.decode(urlsafe_b64decode(token), type=list[StreamCursor])
-        except (msgspec.MsgspecError, ValueError):
+        except msgspec.MsgspecError, ValueError:
             raise invalid(
                 "Last-Event-ID is not a valid event id", "send the request without this header"
             ) from None

@@ -2,8 +2,6 @@
 replaces. A count in the reply, as from DEL or SADD, does not qualify.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from itertools import takewhile
 

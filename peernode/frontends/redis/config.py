@@ -1,7 +1,5 @@
 """The configuration of the Redis frontend, taken from the daemon's options."""
 
-from __future__ import annotations
-
 import msgspec
 
 from ...net.listen_addresses import Listener

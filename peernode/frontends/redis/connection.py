@@ -3,8 +3,6 @@
 A reply that acknowledges or reveals a write is held until that write is durable.
 """
 
-from __future__ import annotations
-
 import socket
 from collections import deque
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """The context in which Redis requests run: the cluster time, the pending commit and the request budget."""
 
-from __future__ import annotations
-
 from typing import Protocol
 
 import trio

@@ -1,7 +1,5 @@
 """Looks up and validates Redis commands, and then runs them or queues them in a transaction."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Iterator
 from functools import partial
 from itertools import takewhile

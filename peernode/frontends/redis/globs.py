@@ -5,8 +5,6 @@ segment is always sufficient. Matching time is therefore at most proportional to
 length, and that product is limited.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable
 from functools import lru_cache, partial

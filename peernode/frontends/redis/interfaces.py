@@ -1,7 +1,5 @@
 """The interfaces through which sessions and shared services use the layers above them."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Generator
 from typing import Protocol
 

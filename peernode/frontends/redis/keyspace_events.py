@@ -5,8 +5,6 @@ effect: `set`, `incrby`, `hset`, `hdel`, `hexpired`, `sadd`, `srem`, `zadd`, `zr
 `del` or `expired`.
 """
 
-from __future__ import annotations
-
 from collections import OrderedDict
 
 from peernode.protocol.collections.layout import CollectionKind, is_header

@@ -1,7 +1,5 @@
 """The pub/sub broker, which publishes Redis messages as cluster events and delivers them to local subscribers."""
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable, Container, Mapping
 from functools import partial

@@ -6,13 +6,10 @@ request is rolled back and leaves no writes, messages or keyspace events. Keepal
 so that peers do not suspect this node of having failed.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, MutableMapping
 from dataclasses import dataclass
 from functools import partial
 from time import monotonic, thread_time
-from typing import TypeVar
 
 from ...limits import (
     CLIENTS_BYTES_MAX,
@@ -28,9 +25,6 @@ from ...limits import (
 )
 from ...runtime.runtime import Runtime
 from .resp.encoder import CommandError
-
-K = TypeVar("K")
-T = TypeVar("T")
 
 CHECK_INTERVAL_S = 0.002
 """How often `checkpoint` reads the CPU clock, which takes a system call."""
@@ -121,7 +115,7 @@ class RequestBudget:
         self._rows_before = self._bytes_before = 0
         self._members: dict[int, int] = {}
 
-    def run_limited(self, work: Callable[[], T], *, writes: bool) -> T:
+    def run_limited[T](self, work: Callable[[], T], *, writes: bool) -> T:
         """Call `work` under the request limits. If it raises `RequestStopped`, undo its effects and re-raise.
 
         Nested calls, such as scripts in a transaction, share the time limit of the outermost call.
@@ -153,7 +147,7 @@ class RequestBudget:
         if self.is_active:
             self._undo.append(undo)
 
-    def restore_on_stop(self, mapping: MutableMapping[K, T], key: K) -> None:
+    def restore_on_stop[K, T](self, mapping: MutableMapping[K, T], key: K) -> None:
         """Arrange for `mapping[key]` to be restored to its current state if the running request is stopped."""
         if self.is_active:
             is_present = key in mapping

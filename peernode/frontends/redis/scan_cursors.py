@@ -10,8 +10,6 @@ get, and a longer hash. If that cursor is no longer in memory, the key is search
 A cursor is valid only for the user and the database that it was created for.
 """
 
-from __future__ import annotations
-
 from collections import OrderedDict
 from hashlib import sha256
 from typing import NamedTuple

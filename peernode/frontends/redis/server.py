@@ -5,8 +5,6 @@ node, and stages their writes as one commit (group commit). Replies that depend 
 commit is durable. A connection's replies are always sent in request order.
 """
 
-from __future__ import annotations
-
 import socket
 from collections.abc import Callable
 from contextlib import closing, suppress
@@ -68,8 +66,6 @@ class RedisFrontend(PollLoop[PolledClient]):
         self._handshake_turn = trio.Lock()
 
     async def serve(self) -> None:
-        if (reason := self.state.scripts.no_lua_reason) is not None:
-            self.log.warning("redis.no_scripts", why=reason)
         writable = trio.Event()
         self.api.dispatch(WaitUntilWritable(lambda _: writable.set()))
         await writable.wait()  # before that, writes would be queued and reads would not see them

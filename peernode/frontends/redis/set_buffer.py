@@ -5,8 +5,6 @@ observe it. A command joins the batch only if the core is certain to accept it. 
 handler, which gives it its own error.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from ...limits import WRITE_BATCH_BYTES, WRITE_BATCH_KEYS

@@ -1,7 +1,5 @@
 """Creates and connects the databases and services that all Redis clients share."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Protocol
 

@@ -3,8 +3,6 @@
 Each node announces changed counts in a cluster event, and announces all of its counts when a member becomes alive.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Container, Iterable, Mapping
 from typing import Annotated
 

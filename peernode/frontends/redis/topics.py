@@ -4,8 +4,6 @@ A channel name may contain any bytes, but a topic only printable characters. Oth
 `%0A`.
 """
 
-from __future__ import annotations
-
 from urllib.parse import quote, unquote_to_bytes
 
 from peernode.protocol.limits import TOPIC_CHARS_MAX, VALUE_BYTES_MAX

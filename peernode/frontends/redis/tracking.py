@@ -4,8 +4,6 @@ A client gets one invalidation for a key that it has read, and no further one un
 mode, it gets invalidations for all keys that match its prefixes and that its user may read.
 """
 
-from __future__ import annotations
-
 from collections import OrderedDict
 from collections.abc import Callable, Iterable, Mapping, Sized
 from dataclasses import dataclass, field

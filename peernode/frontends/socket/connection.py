@@ -7,8 +7,6 @@ bytes buffered for all clients exceed `CLIENTS_BYTES_MAX`, only clients with not
 later ones, and is sent their count. Malformed input closes the connection on which it arrived.
 """
 
-from __future__ import annotations
-
 import errno
 import socket
 from collections import deque

@@ -1,8 +1,6 @@
 """The state that all connections to the Unix socket share, including their combined memory use."""
 
-from __future__ import annotations
-
-from typing import Generic, Protocol, TypeVar
+from typing import Protocol
 
 import trio
 
@@ -19,10 +17,7 @@ class ClosableConnection(PolledConnection, Protocol):
     def close(self) -> None: ...
 
 
-C = TypeVar("C", bound=ClosableConnection)
-
-
-class ClientRegistry(Generic[C]):
+class ClientRegistry[C: ClosableConnection]:
     """Holds the open connections, and tracks their combined memory use.
 
     `held_bytes` is the total size of their in-flight requests and unsent responses.

@@ -4,8 +4,6 @@ Such a request needs no parameter validation, and rarely has to wait for its tok
 already, in encoded form (see `frontends/response_cache.py`).
 """
 
-from __future__ import annotations
-
 from functools import lru_cache
 from typing import Any, cast
 
@@ -70,7 +68,7 @@ class FastGetHandler:
             keyspace, key = DEFAULT_KEYSPACE if count == 1 else params["keyspace"], params["key"]
             if type(key) is str:
                 key = key.encode()
-        except (TypeError, ValueError, KeyError, AttributeError):
+        except TypeError, ValueError, KeyError, AttributeError:
             return None  # regular dispatch will interpret or reject the message
         if type(key) is not bytes or type(keyspace) is not str:
             return None

@@ -3,8 +3,6 @@
 This module has no I/O, flow control or timing. The client side is `client/transport/rpc.py`.
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 import msgpack

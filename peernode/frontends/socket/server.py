@@ -1,7 +1,5 @@
 """The Unix socket server for local applications: manages the socket file and admits clients."""
 
-from __future__ import annotations
-
 import os
 import socket
 from collections.abc import Callable

@@ -4,16 +4,11 @@ Those libraries have no binary type and send bytes as strings. A string that is 
 as bytes. Parameter validation rejects it later if text was required.
 """
 
-from __future__ import annotations
-
 import codecs
-from typing import TypeVar
 
 import msgpack
 
 from ...limits import LIST_ELEMENTS_MAX, MESSAGE_BYTES_MAX, MESSAGE_VALUES_MAX, RECEIVE_BYTES_MAX
-
-Container = TypeVar("Container", list[object], dict[object, object])
 
 
 class ValueCounter:
@@ -27,7 +22,9 @@ class ValueCounter:
         if self.count > MESSAGE_VALUES_MAX:
             raise ValueError(f"it has more than {MESSAGE_VALUES_MAX} values; split it into several requests")
 
-    def add_elements(self, container: Container) -> Container:
+    def add_elements[Container: (list[object], dict[object, object])](
+        self, container: Container
+    ) -> Container:
         self.add(len(container))
         return container
 

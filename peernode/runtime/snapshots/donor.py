@@ -4,8 +4,6 @@ A block is read from the live store in short steps in the main thread. No read t
 receiver does not make the WAL grow, and nothing is written to the disk.
 """
 
-from __future__ import annotations
-
 from contextlib import closing
 
 import msgspec

@@ -1,7 +1,5 @@
 """Fetches the snapshot blocks that the core requests, and verifies their signatures."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 import msgspec

@@ -4,8 +4,6 @@ An index is built by the first scan that needs it, and brought up to date by lat
 nothing for indexes that are not read.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left, insort
 from collections.abc import Callable, Iterator
 from operator import attrgetter

@@ -5,11 +5,8 @@ database. A layer is removed only after SQLite has committed its segment. Until 
 which gives the same result.
 """
 
-from __future__ import annotations
-
 import heapq
 from collections.abc import Callable, Iterable, Iterator
-from typing import TypeVar
 
 from peernode.protocol.core.rows import Entry
 from peernode.protocol.keepalive_hook import ITEMS_PER_REPORT, ProgressReporter
@@ -18,8 +15,6 @@ from peernode.protocol.types import FullKey
 from ...limits import JOURNAL_ROW_BYTES, JOURNAL_SKIPPED_ROWS_MAX
 from ..changes import KeyspaceChanges, StoreChanges
 from .indexes import BY_KEY, Index, Position, SortedEntries
-
-Row = TypeVar("Row")
 
 
 class Layer:
@@ -157,7 +152,7 @@ class Overlay:
                 self.record_skip()
 
 
-def interleave(
+def interleave[Row](
     rows: Iterator[Row],
     row_position: Callable[[Row], Position],
     journaled: Iterator[Entry],

@@ -9,8 +9,6 @@ commit that raises the schema, and all commits while the disk is nearly full, so
 could not store.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from contextlib import suppress
 from functools import partial

@@ -11,8 +11,6 @@ The id ties a record to its database. It also lets recovery find the records aft
 know the id, so no value can pass for a record.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from itertools import starmap
 from struct import Struct

@@ -11,8 +11,6 @@ possible loss. If the disk has too little space for the replay, the node serves 
 until there is space.
 """
 
-from __future__ import annotations
-
 import sqlite3
 from pathlib import Path
 

@@ -7,8 +7,6 @@ that miss: every `STEP_MISSES` misses, the next keys are read from the index. It
 scan is complete. Removed keys keep their bits, so the filter is rebuilt when it fills up.
 """
 
-from __future__ import annotations
-
 import sqlite3
 from collections.abc import Callable, Collection, Iterable
 from itertools import combinations
@@ -109,7 +107,7 @@ class KeyFilter:
         if self._active is None or self._active.count >= self._rebuild_at:
             try:
                 is_intact = self._build_step()
-            except (sqlite3.DatabaseError, TypeError):
+            except sqlite3.DatabaseError, TypeError:
                 # The read that needs those rows reports the corruption.
                 is_intact = False
             if not is_intact:

@@ -5,8 +5,6 @@ updates nothing and compares only the key, and recently written entries have a s
 holds no objects that Python's garbage collector tracks, since a collection would traverse them all in one pause.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Collection, Iterable, Mapping
 from itertools import islice

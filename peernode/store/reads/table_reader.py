@@ -4,8 +4,6 @@ Each range query has two forms that must select the same entries: one in SQL, an
 rows (journal/indexes.py).
 """
 
-from __future__ import annotations
-
 import heapq
 import sqlite3
 from collections.abc import Callable, Generator, Iterable, Iterator, Mapping, Sequence
@@ -171,7 +169,7 @@ class TableReader:
         for key in stored:
             if key not in found:
                 self._record_missing(namespace, key)
-        return [*map(found.get, keys, entries)]
+        return [*map(found.get, keys, entries, strict=False)]
 
     def _record_missing(self, namespace: int, key: bytes) -> None:
         """Remember that a key has no row, so that the next read of it needs no query."""

@@ -5,8 +5,6 @@ their checksums and digests, so that the receiver can store them without handlin
 as in a sync chunk.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Iterable, Iterator
 from itertools import islice
@@ -131,7 +129,7 @@ class SnapshotBlock(Payload, frozen=True):
             and max(rows.origin_indexes) < len(rows.origins) <= len(keys) <= BLOCK_ROWS_MAX
             and (keyspace, keys[0]) > max(after, (keyspace, b""))
             and keys[-1] <= last_key
-            and all(map(lt, keys, keys[1:]))
+            and all(map(lt, keys, keys[1:], strict=False))
         )
 
 

@@ -4,8 +4,6 @@ The result equals that of `Replica.merge` for each row, provided that the key ha
 has neither purged nor retracted any. Rows whose keys have entries are therefore taken out, and merged one by one.
 """
 
-from __future__ import annotations
-
 from itertools import compress, islice, takewhile
 
 from ...core.rows import Entry, RowBlock

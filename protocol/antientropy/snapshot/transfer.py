@@ -18,8 +18,6 @@ The snapshot starts again if the donor changes. After three failures in a row, o
 and nodes that know of retracted writes, use no snapshots.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from itertools import groupby
 from operator import attrgetter

@@ -1,7 +1,5 @@
 """Serves cuts to clients: takes one on request, and then returns its pages."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from functools import partial
 from math import inf

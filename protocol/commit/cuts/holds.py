@@ -7,8 +7,6 @@ A hold refuses only a `Prepare` that has `can_wait` set, and a YES on any other 
 that flag in time (hold_budget.py), so it is the cut that fails if the two compete.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from math import inf
 

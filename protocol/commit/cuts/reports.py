@@ -4,8 +4,6 @@ Each commit had YES votes from a majority. A node that has the data of a majorit
 transaction that had committed when it sent the requests.
 """
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 from ...core.turn import Turn

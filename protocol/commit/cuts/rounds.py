@@ -1,7 +1,5 @@
 """Rounds: asks the voters of several groups for reports, until a majority of each has given one that counts."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from itertools import chain
 

@@ -4,8 +4,6 @@ Before a key that the scan has yet to reach is first changed, its value is set a
 later skips the key. The pages are therefore not in key order.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from typing import NamedTuple
 

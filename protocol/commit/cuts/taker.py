@@ -12,8 +12,6 @@ That vote preceded the voter's report, so the replica has the transaction's valu
 because only committed values are replicated. No clock takes part in this argument.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Literal
 

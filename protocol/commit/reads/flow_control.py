@@ -4,8 +4,6 @@ A read request is small, but its response can fill half a frame. Without a windo
 exhaust the reader's memory, and overflow the voters' send queues until the voters close the link.
 """
 
-from __future__ import annotations
-
 from collections import OrderedDict
 from math import inf
 

@@ -15,8 +15,6 @@ another voter has an earlier value, the key is *disputed*. The value wins if its
 or if a majority holds a value. The floor wins only after the remaining voters have had time to respond.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Callable, Iterable
 from math import inf

@@ -31,8 +31,6 @@ After a *forced* reconfiguration no majority of the old voters exists. The new v
 old voters that are reachable.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_right
 from collections.abc import Callable
 

@@ -1,7 +1,5 @@
 """This node's view of the voters of each keyspace and epoch, and of whether it may vote itself."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 import msgspec

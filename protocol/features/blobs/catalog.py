@@ -4,8 +4,6 @@ The catalog is derived state. At startup the runtime fills it from the stored en
 counts as incomplete until its files have been checked. See docs/internals/blobs.md for the rules.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Collection, Iterable
 from math import inf

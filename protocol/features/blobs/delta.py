@@ -8,8 +8,6 @@ Checksums and encoded chunks may come from an untrusted peer. No input makes a f
 time and memory in proportion to the largest chunk.
 """
 
-from __future__ import annotations
-
 import re
 import zlib
 from bisect import bisect_left, bisect_right

@@ -1,7 +1,5 @@
 """The bodies of the bulk requests that transfer blobs. protocol/README.md defines their responses."""
 
-from __future__ import annotations
-
 from typing import Annotated, ClassVar
 
 import msgspec

@@ -1,7 +1,5 @@
 """Lets an operator overrule the evidence about all stores of a node: `sync skip` and `health --seen`."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 
 from ...access.rows import KEY_PREFIX

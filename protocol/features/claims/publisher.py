@@ -4,8 +4,6 @@ The record needs no commit, so it also works on a full disk. The states of shard
 in the shard directory instead (sharding/replicas/supervisor.py).
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 
 from ...core.completeness import Completeness

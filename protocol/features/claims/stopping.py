@@ -4,8 +4,6 @@ The node's own version vectors are taken once, when the question is asked, and a
 Under continuous writes the answer is therefore yes as soon as the other members have what was acknowledged before.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Collection, Iterable, Mapping
 from typing import NamedTuple

@@ -4,8 +4,6 @@ Each method returns the reasons that speak against a claim, so an empty result m
 docs/reference/readiness.md defines the claims for users.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 from shlex import quote
 

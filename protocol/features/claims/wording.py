@@ -1,7 +1,5 @@
 """Phrases that the explanations of several claims share."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from itertools import groupby
 from operator import itemgetter

@@ -7,8 +7,6 @@ To hand over, it probes the successor, stops deciding, lets the running requests
 successor then has every decision. The new view is the decider's resignation, and so outlasts a crash.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from math import inf
 

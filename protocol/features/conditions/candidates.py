@@ -1,7 +1,5 @@
 """What the choice of a decider, a backup and an arbiter needs to know about the members."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 from ...core.turn import Turn

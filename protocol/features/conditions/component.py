@@ -1,7 +1,5 @@
 """Connects the parts of this package to the node, and tells the shell where a conditional request must run."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from math import inf
 

@@ -8,8 +8,6 @@ decision, the decider uses only timestamps up to a *limit* that the backup has s
 A write over a future entry must exceed the limit, so there a successor uses a larger step (see `View.lead`).
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable
 from itertools import count

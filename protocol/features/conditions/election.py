@@ -5,8 +5,6 @@ its member list. The favourite asks all members that could decide, and wins once
 writes. A node that consents ends its own campaign, so of two nodes that know each other, at most one wins.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from ...clock import COUNTER_BITS

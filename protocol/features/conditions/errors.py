@@ -1,7 +1,5 @@
 """The errors of conditional requests that could not be decided. They name members, but never keys."""
 
-from __future__ import annotations
-
 from ...errors import RequestError
 from ...limits import FORWARD_BODY_BYTES_MAX
 

@@ -1,7 +1,5 @@
 """The inputs, effects and outcomes through which the shell has conditional requests decided, and executes them."""
 
-from __future__ import annotations
-
 from ...config import ConditionMode
 from ...core.effects import Notification
 from ...errors import Outcome

@@ -1,7 +1,5 @@
 """The view, and the peer messages that change it, confirm it, and carry requests to its decider."""
 
-from __future__ import annotations
-
 from enum import IntEnum
 from typing import Annotated
 

@@ -5,8 +5,6 @@ this node's clients have written or read, and its response waits here for what t
 client therefore sees its plain and its conditional requests in one order.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable
 from heapq import heappop, heappush

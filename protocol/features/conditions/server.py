@@ -1,7 +1,5 @@
 """The decider's side of forwarding: holds each request until it may run, and its response until that is safe."""
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable
 from functools import partial

@@ -6,8 +6,6 @@ both sides of a partition. Each gives up its own claim on disk, and reports what
 once the claimant has all of that, and it stays valid until another member asks for it.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import NamedTuple
 

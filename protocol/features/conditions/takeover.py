@@ -5,8 +5,6 @@ consents to only one of them, and a backup that has consented does not take over
 sent. So at most one of the two writes the next view, whatever their clocks and timeouts are.
 """
 
-from __future__ import annotations
-
 from math import inf
 
 from msgspec.structs import replace

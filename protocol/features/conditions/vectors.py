@@ -1,7 +1,5 @@
 """The version vectors that requests, responses and confirmations wait for."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 from ...limits import ORIGINS_MAX

@@ -4,8 +4,6 @@ Only one member can write the successor of a view (takeover.py, election.py). It
 on its disk. Every node passes a newer view on to all its peers.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 
 import msgspec

@@ -5,8 +5,6 @@ has one. It therefore counts as busy from the moment at which it gets that permi
 message.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from math import inf
 

@@ -6,8 +6,6 @@ never gossiped, so that they cost the other members nothing. Delivery is best-ef
 matters.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from math import inf
 from typing import Any

@@ -15,8 +15,6 @@ that have left. Diagnostic reports and the status requests to `files` and `sql` 
 permit.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 import msgspec

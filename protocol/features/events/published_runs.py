@@ -9,8 +9,6 @@ becomes exact in a pause and at a shutdown. No publisher waits for these writes.
 cause none, because they are of no use once their publisher has stopped.
 """
 
-from __future__ import annotations
-
 from math import inf
 
 import msgspec

@@ -4,8 +4,6 @@ A leaf may read every blob that its keys refer to. A member therefore accepts an
 only after the leaf has supplied the blob, even if the member has it already.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 from msgspec.structs import replace

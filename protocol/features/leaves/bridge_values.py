@@ -5,8 +5,6 @@ write was allowed, so the members refuse such values on upload. The formats are 
 fields that matter are decoded, so that every value that a bridge would accept is recognized and checked.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from contextlib import suppress
 from typing import Literal

@@ -5,8 +5,6 @@ links itself, apart from the links between members. A member's queries are metho
 leaf's are methods of `Components.uplink`, which is None unless `Config.is_leaf` is set.
 """
 
-from __future__ import annotations
-
 from enum import StrEnum
 
 import msgspec

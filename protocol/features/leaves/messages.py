@@ -1,7 +1,5 @@
 """The payloads of a leaf link. A leaf sends requests, and a member sends only `Update`."""
 
-from __future__ import annotations
-
 from enum import IntEnum
 from typing import Annotated
 

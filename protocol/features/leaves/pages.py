@@ -3,8 +3,6 @@
 Where most rows are deleted, both ends skip the tombstones that the leaf has had, except in one comparison a week.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left
 from collections.abc import Mapping
 from typing import NamedTuple

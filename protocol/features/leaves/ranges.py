@@ -1,7 +1,5 @@
 """The keys that a leaf holds: those of its user's grants, except local keys and keys that cannot be replicated."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 from ...access.rights import Level, Rights, Scope

@@ -3,8 +3,6 @@
 *Hidden rows* are the internal entries behind a key: its collection rows, version rows and counter rows.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator, Mapping
 from hashlib import blake2b
 from itertools import chain

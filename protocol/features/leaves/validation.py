@@ -4,8 +4,6 @@ An internal row of a collection, counter or concurrent version names its key twi
 its value, and both must be the granted key.
 """
 
-from __future__ import annotations
-
 from msgspec.structs import replace
 
 from ...clock import timestamp_ms

@@ -4,8 +4,6 @@ If the local replica may be too stale, the read is sent first to the primary, an
 well. A node whose replica is too stale does not respond, so the request is repeated until the client's timeout.
 """
 
-from __future__ import annotations
-
 import msgspec
 
 from ...commit.interfaces import CommittedStore, Timers, UnreadableEntry

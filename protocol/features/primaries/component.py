@@ -4,8 +4,6 @@ Every node serves reads and reports how stale its replica may be. failover.py de
 routes writes to it, polling.py decides when it is polled, and staleness.py bounds the lag of a replica.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 
 import msgspec

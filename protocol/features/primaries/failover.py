@@ -13,8 +13,6 @@ transaction that checks the lease is in doubt, so it has the outcomes and values
 primary that has the state reported by a majority therefore has every commit.
 """
 
-from __future__ import annotations
-
 from ...commit.request_handlers import Transactions
 from ...commit.request_types import Continuation, KeyCheck, KeyWrite, TxnCommitted, TxnConflicted, TxnTask
 from ...commit.transaction import VoterGroup, majority

@@ -6,8 +6,6 @@ effect at most once even if an earlier primary had started it. The client gets i
 replica has the written values, so that it can read its own writes on this node.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from hashlib import blake2b
 

@@ -5,8 +5,6 @@ the same fencing token, nothing was committed under a later token before the rea
 one read.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from ...commit.reads.quorum_read import QuorumResult

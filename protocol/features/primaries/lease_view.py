@@ -1,7 +1,5 @@
 """The local view of each keyspace's primary lease. The voters may have a newer lease."""
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 from ...commit.interfaces import CommittedStore, UnreadableEntry

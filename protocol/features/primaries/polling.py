@@ -5,8 +5,6 @@ A keyspace is *monitored* while it is read, a write waits, or there is a doubt a
 no traffic: the failure detector and the primary's member record show when a doubt arises.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from math import inf
 

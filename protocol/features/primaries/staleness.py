@@ -6,8 +6,6 @@ client before the request was sent. The lag is therefore at most the time since 
 single node's clock, which may be slow, and holds whatever the message delays were.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from math import ceil
 

@@ -3,8 +3,6 @@
 A message to a member without a link is dropped. The protocol retries every request that matters.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from ...core.turn import Turn

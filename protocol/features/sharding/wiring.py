@@ -1,7 +1,5 @@
 """Constructs the components of sharding and connects them to the root store."""
 
-from __future__ import annotations
-
 from itertools import count
 from typing import TYPE_CHECKING
 

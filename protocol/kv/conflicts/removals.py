@@ -5,8 +5,6 @@ writes that led to it. A client that would write a missing version again, as a b
 this state.
 """
 
-from __future__ import annotations
-
 from ...errors import RequestError
 from ...keyspaces.definitions import SIBLINGS_KEYSPACE
 from ...replica.entry import dots_of_version

@@ -7,8 +7,6 @@ No name is given out twice. A write that reused the name of a purged row would h
 has not purged the row, it would replace a delete, and the version that the delete had superseded would return.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection
 from hashlib import blake2b
 

@@ -8,8 +8,6 @@ Two rules are restored in the commit that would break them:
   listings skip at no cost, and which may win against the placeholder of a write that the delete had not seen.
 """
 
-from __future__ import annotations
-
 from contextlib import suppress
 
 from ...antientropy.write_readiness import Readiness

@@ -17,8 +17,6 @@ identifies its origin and its counter is the write's sequence number, so that th
 node has had the write (see purge.py). A stored name may also be any 11 bytes, with counters that start at 1.
 """
 
-from __future__ import annotations
-
 import re
 from base64 import urlsafe_b64decode, urlsafe_b64encode
 from collections.abc import Iterable, Mapping

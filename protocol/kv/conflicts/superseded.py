@@ -13,8 +13,6 @@ again. A peer that has never had the version would still take it for new. When t
 the row is therefore written once more.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 from ...core.component import Component

@@ -1,7 +1,5 @@
 """Reads and deletes the internal rows that hold the concurrent versions of an `fww` or `manual` key."""
 
-from __future__ import annotations
-
 from ...core.rows import Entry
 from ...core.turn import Turn
 from ...keyspaces.definitions import SIBLINGS_KEYSPACE

@@ -16,8 +16,6 @@ anti-entropy. If the sender of the sync is gone, its versions stay withheld whil
 remaining nodes may be the ones that are cut off.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from contextlib import suppress
 from itertools import islice, takewhile

@@ -10,8 +10,6 @@ increment would revive those. Its author repeats those of other nodes that a mem
 session reaches them first.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 from ...core.rows import Entry

@@ -15,8 +15,6 @@ expired ones, for the members that lack them. Beyond that, such a member refuses
 manifest (torn.py).
 """
 
-from __future__ import annotations
-
 from ...antientropy.peer_vectors import PeerVectors
 from ...core.rows import Entry
 from ...keyspaces.definitions import COUNTERS_KEYSPACE

@@ -6,8 +6,6 @@ discarded and computed again. Sums include staged rows, because a client may hav
 another node.
 """
 
-from __future__ import annotations
-
 import msgspec
 
 from ...core.rows import Entry

@@ -9,8 +9,6 @@ The refusal ends when the sync is finished or skipped, or when a client sets the
 A counter is also refused while one of its rows is lost (replica/lost_keys.py), unless it has been set since.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 from ...core.rows import Entry

@@ -1,7 +1,5 @@
 """The inputs through which the shell has records made and erased, and their outcomes."""
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 from ...core.rows import Entry

@@ -1,7 +1,5 @@
 """An index of the records that this node has made, which bounds them for each key and in total."""
 
-from __future__ import annotations
-
 from collections import OrderedDict
 from collections.abc import Sequence
 from itertools import chain, count

@@ -7,8 +7,6 @@ The part up to the hash is the key's *stem*. The rows of one key are therefore a
 one range. Each node writes only its own slots, so concurrent writes lose no record.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from hashlib import blake2b
 from itertools import groupby

@@ -23,8 +23,6 @@ Evidence may count only after a grace period: a refusal right after a link broke
 while it is dialing back. Each observer sends its own reports in its signed heartbeats, and quorum.py counts them.
 """
 
-from __future__ import annotations
-
 from enum import IntEnum
 from math import inf
 from typing import Annotated

@@ -26,8 +26,6 @@ A hub also judges the sites that it has never heard of, because a live one would
 peers hear a member that the hub has never had a link to, because those sites may use that member instead.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from math import inf
 

@@ -1,7 +1,5 @@
 """Failure detection in a full mesh, where each heartbeat carries all failure reports of its sender."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from math import inf
 

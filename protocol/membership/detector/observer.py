@@ -43,8 +43,6 @@ A proxy changes the dialer's port, while most NAT routers keep it. Both ends the
 handshake, to find out whether the link may have a proxy.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from math import inf
 

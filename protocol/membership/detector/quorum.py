@@ -53,8 +53,6 @@ only unreachable, the detector waits for the slow observer, which may be the one
 The detector cannot know whether reports are independent. Those of a whole rack may be caused by one broken switch.
 """
 
-from __future__ import annotations
-
 from abc import ABC, abstractmethod
 from collections.abc import Iterable
 from math import inf

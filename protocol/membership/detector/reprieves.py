@@ -6,8 +6,6 @@ over gets no further time to dial. If this node's own link keeps failing, that d
 cannot prevent it.
 """
 
-from __future__ import annotations
-
 from math import inf
 
 import msgspec

@@ -19,8 +19,6 @@ which spreads as fast as the reports did and invalidates them. A single report i
 members, and other nodes ignore it.
 """
 
-from __future__ import annotations
-
 from math import inf
 
 from ...config import Config

@@ -4,8 +4,6 @@ They are the next members on a ring of ids, among the healthy links of the best 
 dialed and have the fastest profile. Every partition therefore cuts a link that carries pings.
 """
 
-from __future__ import annotations
-
 from ...types import NodeId
 from ..table import Member
 

@@ -1,7 +1,5 @@
 """Schedules the rounds in which this node sends heartbeats and pings."""
 
-from __future__ import annotations
-
 from math import ceil
 
 from ...config import Config

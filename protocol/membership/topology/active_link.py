@@ -4,8 +4,6 @@ Each heartbeat echoes the timestamps of the heartbeats that its sender has recei
 them. The rest of the time since such a timestamp is the round trip.
 """
 
-from __future__ import annotations
-
 from math import inf
 
 import msgspec

@@ -6,8 +6,6 @@ members are dialed at a time, none while new members keep appearing, and the fol
 delayed.
 """
 
-from __future__ import annotations
-
 from math import inf
 
 from ...config import Config

@@ -15,10 +15,7 @@ for a long time. Links between the replicas of a shard are *pinned*: they stay o
 limit on temporary links.
 """
 
-from __future__ import annotations
-
 from math import inf
-from typing import TypeVar
 
 from ...config import Config
 from ...limits import NEEDED_LINKS_MAX
@@ -26,7 +23,6 @@ from ...types import NodeId
 from ..table import GONE_STATES, Member, MemberState
 from .rings import RINGS, Rings
 
-M = TypeVar("M")
 NO_NODES: frozenset[NodeId] = frozenset()
 MASS_FAILURE_THRESHOLD = RINGS // 2
 IDLE_ROUTE_MAX_S = 600.0
@@ -116,7 +112,7 @@ class Overlay:
     def observes(self, node: NodeId) -> bool:
         return self.is_mesh or node in self.observed
 
-    def subjects(self, members: dict[NodeId, M]) -> list[M]:
+    def subjects[M](self, members: dict[NodeId, M]) -> list[M]:
         """Return the values in `members` for the nodes that this node monitors for failure."""
         if self.is_mesh:
             return list(members.values())

@@ -10,8 +10,6 @@ The design follows Rapid (Suresh et al., "Stable and Consistent Membership at Sc
 observers are the successors on several rings.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left, insort
 from collections.abc import Callable
 from functools import lru_cache

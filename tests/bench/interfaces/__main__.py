@@ -1,7 +1,5 @@
 """Measures what users do through each interface, beside those of Redis, Valkey and etcd that are installed."""
 
-from __future__ import annotations
-
 import argparse
 import resource
 import signal

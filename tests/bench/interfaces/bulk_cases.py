@@ -1,7 +1,5 @@
 """Commands, and work on `Lab.keys` keys at once. Such a figure is the cost of one key."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Callable, Iterator, Sequence
 from functools import partial

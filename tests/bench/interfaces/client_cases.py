@@ -1,7 +1,5 @@
 """Single calls through the Python clients, against redis-py."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import Awaitable, Callable, Iterator

@@ -1,7 +1,5 @@
 """Transactions and locks on three members, against etcd."""
 
-from __future__ import annotations
-
 import time
 from base64 import b64decode
 from collections.abc import Callable, Iterator, Sequence

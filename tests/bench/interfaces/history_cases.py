@@ -1,7 +1,5 @@
 """What the history of keys costs, against the same work without it."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable, Iterator
 from functools import partial

@@ -1,7 +1,5 @@
 """Reads and writes over HTTP, against etcd's JSON gateway."""
 
-from __future__ import annotations
-
 import json
 import re
 import socket

@@ -1,7 +1,5 @@
 """The job queue, Celery and Django on three members, against Huey, Celery and Django on one Redis server."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

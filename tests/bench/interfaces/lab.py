@@ -1,7 +1,5 @@
 """The servers of the cases, which start when a case first needs them, and the types in which cases are written."""
 
-from __future__ import annotations
-
 import json
 import shutil
 import subprocess

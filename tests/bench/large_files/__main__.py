@@ -5,8 +5,6 @@ moved into the sender's directory until every file has its name on the receiver.
 A further copy measures the latency of small writes, so that they do not slow the copies that are timed.
 """
 
-from __future__ import annotations
-
 import argparse
 import filecmp
 import os

@@ -4,8 +4,6 @@ The keys and the configuration are written before the first start, so Syncthing 
 contact public servers. Settings that affect speed keep their defaults, except that it does not lower its priority.
 """
 
-from __future__ import annotations
-
 import base64
 import json
 import secrets

@@ -5,8 +5,6 @@
 1,000 shops need about 20 GB of disk. The exit code is 1 if an answer is wrong or a target is missed.
 """
 
-from __future__ import annotations
-
 import argparse
 import os
 import signal

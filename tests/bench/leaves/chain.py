@@ -4,8 +4,6 @@ The first shop makes a day's sales one by one, with its real sender. Its user, k
 cloned. Its next sales are recorded, so that the imitated shops can upload them.
 """
 
-from __future__ import annotations
-
 import os
 import shlex
 import shutil

@@ -4,8 +4,6 @@ An imitated shop stores nothing. On each connection, it compares all its ranges 
 and sends the summary of a healthy shop. It uploads the sales that it is given, and answers each request at once.
 """
 
-from __future__ import annotations
-
 import io
 import time
 from _thread import interrupt_main

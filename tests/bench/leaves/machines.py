@@ -4,8 +4,6 @@ A machine's /srv is a directory of its own, and the server's name is a port on t
 hands the command of each `service --install` to this process, which starts it in place of systemd.
 """
 
-from __future__ import annotations
-
 import os
 import re
 import shlex

@@ -1,7 +1,5 @@
 """Boots a prepared chain, measures it, and checks each result against the right answer."""
 
-from __future__ import annotations
-
 import json
 import os
 import re
@@ -15,7 +13,6 @@ from functools import partial
 from itertools import cycle, islice
 from statistics import median
 from threading import Event
-from typing import TypeVar
 
 import trio
 
@@ -31,8 +28,6 @@ from .chain import Chain
 from .imitation import ImitatedShop, dialing
 from .machines import PATIENCE_S, Machine, bytes_in
 from .tills import Till, checksum_of, last_sale
-
-Result = TypeVar("Result")
 
 SALES_PER_S = 12
 """The average rate of 1,000 shops with 1,000 sales a day."""
@@ -261,7 +256,7 @@ class Measurement:
             backup_mb_cpu_s=self.figures["backup_cpu_s"] / megabytes,
         )
 
-    def _measure(self, name: str, action: Callable[[], Result]) -> Result:
+    def _measure[Result](self, name: str, action: Callable[[], Result]) -> Result:
         """Note the duration of an action, and the CPU time of the server's services and of its commands."""
 
         def cpu_s() -> float:

@@ -1,7 +1,5 @@
 """Tests that the benchmark of a chain of shops still fits the recipe and the leaf protocol, and judges correctly."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

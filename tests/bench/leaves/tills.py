@@ -1,7 +1,5 @@
 """Makes sales in tills, and compares tills with their copies."""
 
-from __future__ import annotations
-
 import sqlite3
 import zlib
 from contextlib import closing, suppress

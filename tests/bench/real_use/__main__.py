@@ -3,8 +3,6 @@
 Run it as root: `python -m tests.bench.real_use`.
 """
 
-from __future__ import annotations
-
 import argparse
 import os
 import subprocess

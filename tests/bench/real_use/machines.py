@@ -1,7 +1,5 @@
 """The scenarios that measure what wears out a small machine: writes, syncs, CPU time and reads."""
 
-from __future__ import annotations
-
 import os
 import signal
 import subprocess

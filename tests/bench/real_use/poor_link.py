@@ -1,7 +1,5 @@
 """Carries Ethernet frames between two interfaces with delay and loss, like netem, which not every kernel has."""
 
-from __future__ import annotations
-
 import random
 import select
 import socket

@@ -4,8 +4,6 @@ All run in namespaces without a route to the outside. Syncthing has its configur
 discovery, relays, NAT traversal, upgrades and reports turned off.
 """
 
-from __future__ import annotations
-
 import socket
 from collections.abc import Callable
 from contextlib import suppress

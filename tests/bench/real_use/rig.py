@@ -1,7 +1,5 @@
 """The machines of one scenario, their programs, and the meter on the interface of the machine `site`."""
 
-from __future__ import annotations
-
 import ctypes
 import json
 import socket

@@ -1,7 +1,5 @@
 """The rows of both tables, with their scenarios and targets, and the text of the tables."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field
 from functools import partial

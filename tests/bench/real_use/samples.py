@@ -1,7 +1,5 @@
 """The files and database rows that the scenarios transfer. The content of files is the same in every run."""
 
-from __future__ import annotations
-
 import json
 import os
 import sqlite3

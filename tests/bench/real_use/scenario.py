@@ -4,8 +4,6 @@ When its first process ends, the kernel removes all its other processes, interfa
 process prints a line when its setup is complete, and a line of JSON for each figure.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import subprocess

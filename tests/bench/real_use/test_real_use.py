@@ -1,7 +1,5 @@
 """Tests that the scenarios of real use run, that the meter sees their data, and that verdicts need every figure."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from dataclasses import replace
 from tempfile import TemporaryDirectory

@@ -1,7 +1,5 @@
 """The scenarios that measure the IP bytes of a metered site. Each yields the figures of its row, with their cases."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Callable
 from statistics import mean, median

@@ -1,7 +1,5 @@
 """The error codes in Redis replies."""
 
-from __future__ import annotations
-
 from ..redis.resp import RespClient
 
 

@@ -1,7 +1,5 @@
 """Remote clients: the rights that a user's ticket gives, and how admitted clients are listed and removed."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from collections.abc import Callable, Iterator

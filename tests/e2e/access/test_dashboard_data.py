@@ -1,7 +1,5 @@
 """Tests of the data behind the dashboard: it is bounded, rests on reports, and stays within the caller's grants."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterator
 

@@ -1,7 +1,5 @@
 """Tests of logins on the HTTP port, of what a user can see there, and of the end of a login."""
 
-from __future__ import annotations
-
 import json
 import socket
 from base64 import b64encode

@@ -1,7 +1,5 @@
 """Users on both Redis ports. Database 0 is sharded, database 1 has all its shards on `b`, and the others are not."""
 
-from __future__ import annotations
-
 import socket
 from collections.abc import Iterator
 from contextlib import ExitStack
@@ -19,7 +17,7 @@ from ..harness.ordering import await_first_syncs
 from ..harness.patched_daemon import patched
 from ..redis.cluster.members import KEYS, Member, create, start_with_ports
 from ..redis.resp import RespClient, split_array
-from ..redis.servers import NO_LUPA, free_port
+from ..redis.servers import free_port
 from ..storage.lost_stores import founder_and_member, lose_store
 from .redis_errors import codes
 from .users import add_user, grant_params
@@ -63,7 +61,7 @@ keys._flush = paused_flush
 
 
 class Cluster:
-    """Two members with both ports. `b` requires a user and has no Lua."""
+    """Two members with both ports. `b` requires a user."""
 
     def __init__(self, a: Member, b: Member, connections: ExitStack) -> None:
         self.a, self.b, self._connections = a, b, connections
@@ -104,7 +102,7 @@ def members(tmp_path_factory: pytest.TempPathFactory) -> Iterator[tuple[Member, 
         a = start_with_ports(
             daemons, "a", "--redis-locks", "lock:*", patch=IGNORES_CHANGES + LISTS_ALL_DENIALS
         )
-        b = start_with_ports(daemons, "b", "--require-user", "--tag", "remote=yes", patch=NO_LUPA)
+        b = start_with_ports(daemons, "b", "--require-user", "--tag", "remote=yes")
         await_first_syncs(*daemons.all)
         create(daemons, "redis")
         create(daemons, f"redis/{REMOTE}", on="remote=yes")

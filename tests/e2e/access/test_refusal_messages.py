@@ -1,7 +1,5 @@
 """A client whose password was revoked or saved wrongly is told the real cause."""
 
-from __future__ import annotations
-
 import socket
 import subprocess
 import sys

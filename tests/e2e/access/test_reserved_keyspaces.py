@@ -1,7 +1,5 @@
 """Tests that a write cannot spoil a keyspace that locks or a bridge will create on first use."""
 
-from __future__ import annotations
-
 import pytest
 
 from peernode.client.errors import PeernodeError

@@ -1,7 +1,5 @@
 """Tests that one user or connection cannot use up what a node shares among all of them."""
 
-from __future__ import annotations
-
 from base64 import urlsafe_b64encode
 from contextlib import ExitStack
 

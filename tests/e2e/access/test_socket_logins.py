@@ -1,7 +1,5 @@
 """All clients and commands log in on each of their connections, and lose them when the user loses rights."""
 
-from __future__ import annotations
-
 import json
 import sqlite3
 import subprocess

@@ -1,7 +1,5 @@
 """Revoking the ticket with which a leaf has joined is never a surprise."""
 
-from __future__ import annotations
-
 import os
 import pty
 import subprocess

@@ -1,7 +1,5 @@
 """Calls through a tunnel, as the user of a client ticket."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from msgspec.structs import replace

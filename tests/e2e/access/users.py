@@ -1,7 +1,5 @@
 """Creates users for the tests of access control."""
 
-from __future__ import annotations
-
 import shlex
 
 from peernode.client import Client, PeernodeError

@@ -1,7 +1,5 @@
 """Stores and loads whole blobs, as a program would."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from pathlib import Path
 

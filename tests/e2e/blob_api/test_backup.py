@@ -1,7 +1,5 @@
 """`backup`, `restore`, `kv export`, `kv import` and `get` move the content of blobs, never a bare reference."""
 
-from __future__ import annotations
-
 import json
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """Programs store and read blobs over the socket, and no write path accepts a reference to an absent blob."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from functools import partial
 from os import urandom

@@ -5,8 +5,6 @@
 All machines have a backup from before `archive/` was changed. On n3, `volume/` is a bind mount.
 """
 
-from __future__ import annotations
-
 import os
 import subprocess
 from collections.abc import Callable

@@ -11,7 +11,7 @@ from datetime import UTC, datetime, timedelta
 from itertools import count
 from random import Random
 
-PACKAGES = "apscheduler==3.11.4", "huey==3.6.1", "sqlalchemy==2.1.10"
+PACKAGES = "apscheduler==3.11.4", "huey==3.6.3", "sqlalchemy==2.1.11"
 RANDOM = Random(0)
 
 

@@ -1,7 +1,5 @@
 """Helpers for tests of restores, volumes and verification: two bridges that synchronize one directory."""
 
-from __future__ import annotations
-
 import json
 import shutil
 import signal

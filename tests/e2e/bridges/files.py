@@ -12,8 +12,6 @@ Each edit writes a unique string, its mark, and records the mark that it overwro
 administrator.py adds restores and mounts to these schedules.
 """
 
-from __future__ import annotations
-
 import os
 import shutil
 import stat

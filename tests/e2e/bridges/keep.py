@@ -8,8 +8,6 @@ administrator also overwrites the files with backups. Files that the status repo
 rows.
 """
 
-from __future__ import annotations
-
 import os
 import re
 import shutil

@@ -1,7 +1,5 @@
 """Runs the application ledger.py under `sql keep`, and compares what it was told with what the replicas have."""
 
-from __future__ import annotations
-
 import sys
 from pathlib import Path
 

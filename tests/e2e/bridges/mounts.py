@@ -1,7 +1,5 @@
 """A private mount namespace, in which a test can mount directories without affecting the machine."""
 
-from __future__ import annotations
-
 import subprocess
 from collections.abc import Iterator
 from contextlib import contextmanager

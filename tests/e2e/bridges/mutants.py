@@ -5,8 +5,6 @@
 Each PATCH is the name of a function in this module.
 """
 
-from __future__ import annotations
-
 import itertools
 import os
 import random

@@ -1,7 +1,5 @@
 """Two synchronized SQLite files for the tests of `sql sync`."""
 
-from __future__ import annotations
-
 import json
 import sqlite3
 from contextlib import closing, suppress

@@ -1,7 +1,5 @@
 """A PostgreSQL server and a PgBouncer for tests. Each listens only on a socket in its temporary directory."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import signal

@@ -1,7 +1,5 @@
 """Harness that runs bridges as processes on a local cluster and injects random faults."""
 
-from __future__ import annotations
-
 import argparse
 import fcntl
 import os

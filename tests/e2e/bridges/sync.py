@@ -11,8 +11,6 @@ triggers disabled. The invariants are:
 - Whenever `sql status` reports a database as synced, its rows match those in its daemon.
 """
 
-from __future__ import annotations
-
 import json
 import sqlite3
 import subprocess

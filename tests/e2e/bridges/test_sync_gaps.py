@@ -47,7 +47,9 @@ def test_row_that_arrived_beyond_a_gap_does_not_stay_incoming(daemons, starts_la
         databases = []
         for name in "ab":
             path = daemons.home / f"{name}.db"
-            databases.append(stack.enter_context(closing(sqlite3.connect(path, 60, isolation_level=None))))
+            databases.append(
+                stack.enter_context(closing(sqlite3.connect(path, timeout=60, isolation_level=None)))
+            )
             databases[-1].execute("CREATE TABLE t (id text PRIMARY KEY)")
             command = [sys.executable, "-P", "-m", "peernode", "--node", name, "sql", "sync", path]
             bridge = start(command)

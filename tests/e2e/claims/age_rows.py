@@ -1,7 +1,5 @@
 """The rows in which daemons restart day after day, also while a member is away."""
 
-from __future__ import annotations
-
 from . import leaf_rows, rows
 from .leaf_testbed import LEAF, LeafTestbed
 from .rows import Moments

@@ -3,8 +3,6 @@
 A status is asked through every member. A command that reads a directory or a database is asked on its host.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Callable
 from functools import partial

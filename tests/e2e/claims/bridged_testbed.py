@@ -1,7 +1,5 @@
 """A testbed in which applications write to a directory, a synchronized table and a kept database on two members."""
 
-from __future__ import annotations
-
 import json
 import sqlite3
 import subprocess

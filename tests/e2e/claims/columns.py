@@ -4,8 +4,6 @@ To add a claim, write its two functions and add a line to `CLAIMS`. Both get the
 ask, and cover the ordinary keyspaces and the sharded one.
 """
 
-from __future__ import annotations
-
 import json
 import re
 from collections import Counter

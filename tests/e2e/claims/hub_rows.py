@@ -4,8 +4,6 @@ An address in 127.0.1.0/24 stands for a private one, because nothing listens the
 an address, it is a host name that their resolvers answer differently.
 """
 
-from __future__ import annotations
-
 import subprocess
 import sys
 

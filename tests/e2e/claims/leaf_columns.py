@@ -1,7 +1,5 @@
 """The column of the table for a leaf: its claims, and what the members' `leaf list` says about it."""
 
-from __future__ import annotations
-
 import json
 
 from .bridge_columns import claim

@@ -1,7 +1,5 @@
 """The faults that meet a leaf or the member that serves it. They are written like those of rows.py."""
 
-from __future__ import annotations
-
 import shutil
 import sqlite3
 import time

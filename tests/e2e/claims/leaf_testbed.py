@@ -1,7 +1,5 @@
 """A testbed with the members a and b, and the leaf l, which reads `prices` and writes `sales`."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from typing import Any
 

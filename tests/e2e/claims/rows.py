@@ -6,8 +6,6 @@ A state that would pass in a moment, such as that of a new node, is held by cutt
 The rows with a hub and its sites are in hub_rows.py.
 """
 
-from __future__ import annotations
-
 import os
 import re
 import socket

@@ -1,7 +1,5 @@
 """What nodes say after a start from a copy of a data directory, and what a backup says that it leaves out."""
 
-from __future__ import annotations
-
 import shutil
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """What a member with a full disk applies, frees and acknowledges."""
 
-from __future__ import annotations
-
 from contextlib import suppress
 
 import pytest

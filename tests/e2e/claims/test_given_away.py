@@ -1,7 +1,5 @@
 """What a cluster says after a member has started from a copy that holds a shard which it has since given away."""
 
-from __future__ import annotations
-
 import shutil
 from contextlib import suppress
 from pathlib import Path

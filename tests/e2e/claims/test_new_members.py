@@ -1,7 +1,5 @@
 """Members that have not yet received their data neither act as if they had it, nor let others rely on them."""
 
-from __future__ import annotations
-
 import pytest
 
 from peernode.client import Client, PeernodeError

@@ -1,7 +1,5 @@
 """`peernode ok-to-stop` on real daemons. The table in test_table.py also asks it under every fault."""
 
-from __future__ import annotations
-
 import json
 import subprocess
 import sys

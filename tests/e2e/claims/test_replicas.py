@@ -1,7 +1,5 @@
 """What nodes say about a shard whose replicas are full, cut off from each other, behind or gone."""
 
-from __future__ import annotations
-
 import json
 from concurrent.futures import ThreadPoolExecutor
 

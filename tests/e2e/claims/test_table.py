@@ -8,8 +8,6 @@ By default, a sample of the faults runs. These commands run all of them, and one
     bin/test 'tests/e2e/claims/test_table.py::test_claims[power_cut]'
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 from concurrent.futures import ThreadPoolExecutor
 from itertools import product

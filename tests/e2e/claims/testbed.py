@@ -1,7 +1,5 @@
 """A cluster of real daemons to which faults are applied, and which records in a `Truth` what was done to it."""
 
-from __future__ import annotations
-
 import json
 import os
 import shutil
@@ -14,7 +12,7 @@ from functools import partial
 from http.client import HTTPConnection, HTTPSConnection
 from itertools import count, product
 from pathlib import Path
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 
 from peernode.client import Client, PeernodeError
 
@@ -25,8 +23,6 @@ from ..harness.daemons import Daemon, Daemons, daemons_in, environment
 from ..harness.full_disk import small_disk
 from ..redis.servers import free_port
 from .truth import KEYSPACES, SHARDED, Batch, Truth
-
-T = TypeVar("T")
 
 SHARDS = 4
 BATCH_KEYS = 24
@@ -347,7 +343,7 @@ class Testbed:
         with self.nodes[name].daemon.connect() as client:
             return client.call(method, **params)
 
-    def insist(self, name: str, request: Callable[[Client], T]) -> T:
+    def insist[T](self, name: str, request: Callable[[Client], T]) -> T:
         """Repeat a request to a member until it succeeds, and return its result."""
         results: list[T] = []
 

@@ -1,7 +1,5 @@
 """The faults that meet the till of a leaf, whose copy a collector keeps. They are written like those of rows.py."""
 
-from __future__ import annotations
-
 import json
 import subprocess
 import sys

@@ -4,8 +4,6 @@ Replication is asynchronous, so the place of a write is known only between two b
 write that a member certainly has, or relies on a write that a member cannot have.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from dataclasses import dataclass, field
 

@@ -1,7 +1,5 @@
 """The rows of a leaf's table in which its member is stale, restored, damaged, was ahead in time, or is replaced."""
 
-from __future__ import annotations
-
 import shutil
 
 from ..harness.leaves import REFUSED, await_grants, invite_leaf

@@ -3,8 +3,6 @@
 A site advertises a loopback address at which nothing listens, as the nodes of `cluster up --behind-nat` do.
 """
 
-from __future__ import annotations
-
 import json
 import re
 from typing import Any

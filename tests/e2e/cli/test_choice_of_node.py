@@ -1,7 +1,5 @@
 """Tests that a client never guesses between two clusters, and waits for its user's own node."""
 
-from __future__ import annotations
-
 import os
 import shutil
 from collections.abc import Iterator

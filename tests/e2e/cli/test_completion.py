@@ -1,7 +1,5 @@
 """Tests of shell tab completion."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from collections.abc import Iterator

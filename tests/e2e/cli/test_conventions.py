@@ -1,7 +1,5 @@
 """Tests of commands as processes: standard streams, signals, imports, and daemons that start and stop."""
 
-from __future__ import annotations
-
 import json
 import os
 import re

@@ -1,7 +1,5 @@
 """Tests that `doctor` finds each injected fault, and finds nothing once its advice has been followed."""
 
-from __future__ import annotations
-
 import json
 import os
 import socket

@@ -1,7 +1,5 @@
 """Tests of bulk operations between nodes: pipes, terminals, acknowledgements and a daemon that restarts."""
 
-from __future__ import annotations
-
 import json
 import os
 import pty

@@ -1,7 +1,5 @@
 """Tests of commands that are interrupted by Ctrl-C or by a closed output pipe."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """Tests of `set`, `get` and `ls` as processes: binary arguments, pipes and terminals."""
 
-from __future__ import annotations
-
 import json
 import subprocess
 import sys

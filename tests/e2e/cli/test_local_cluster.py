@@ -3,8 +3,6 @@
 The effect of cutting a link is read from the kernel (/proc/net/tcp), not from the daemons.
 """
 
-from __future__ import annotations
-
 import fcntl
 import json
 import os

@@ -1,7 +1,5 @@
 """Tests of `run --memory`: the option, the memory of real daemons, and what users see."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Tests of `run --network` and `--dead-after`: the options, what users see, and the defaults that follow them."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import click

@@ -1,7 +1,5 @@
 """Tests that `ps` does not show the secrets in the arguments of a running command."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Tests of `status --all`, `health --all` and `top`."""
 
-from __future__ import annotations
-
 import json
 import subprocess
 import sys

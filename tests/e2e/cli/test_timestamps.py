@@ -1,7 +1,5 @@
 """Long-running commands start their log lines with a timestamp, as the daemon does."""
 
-from __future__ import annotations
-
 import re
 import sqlite3
 import subprocess

@@ -1,7 +1,5 @@
 """Tests of `trace` and `logs`, which collect the recent history of all nodes through one node."""
 
-from __future__ import annotations
-
 import json
 import subprocess
 import sys

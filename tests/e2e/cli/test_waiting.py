@@ -1,7 +1,5 @@
 """A command that waits says what for, and says after Ctrl-C whether the operation continues."""
 
-from __future__ import annotations
-
 import signal
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """Runs a case against each form of the client: blocking, async, `Cluster`, and with a ticket."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from collections.abc import Iterator

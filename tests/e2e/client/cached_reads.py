@@ -1,7 +1,5 @@
 """Clients with a near cache, and a check that their reads never go backwards."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from random import Random
 

@@ -1,7 +1,5 @@
 """Runs a function in a forked child."""
 
-from __future__ import annotations
-
 import multiprocessing
 from collections.abc import Callable
 

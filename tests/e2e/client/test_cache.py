@@ -1,7 +1,5 @@
 """Tests of the node-local TTL cache on three daemons: entries, cluster-wide invalidation and subscribers."""
 
-from __future__ import annotations
-
 import json
 import time
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Tests that a closed client raises `Closed`, both in blocked calls and in later calls."""
 
-from __future__ import annotations
-
 import inspect
 import sys
 from collections.abc import Callable, Iterator

@@ -1,7 +1,5 @@
 """An application may close all descriptors, as python-daemon does. The client then leaves their numbers alone."""
 
-from __future__ import annotations
-
 import pytest
 
 from ..harness.daemons import Daemons

@@ -1,7 +1,5 @@
 """Tests of client objects that are used in a different thread, task or process, or after a system suspend."""
 
-from __future__ import annotations
-
 import asyncio
 import subprocess
 import sys

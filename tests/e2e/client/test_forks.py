@@ -1,7 +1,5 @@
 """Tests of a client that is inherited through `fork`, as in a pre-forking web server."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

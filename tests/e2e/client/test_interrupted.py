@@ -1,7 +1,5 @@
 """Tests of client calls that are interrupted by an exception from a signal handler."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 

@@ -1,7 +1,5 @@
 """Runs a sample of tests/soak/largest_inputs, with the cases that once kept a node busy for seconds."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator
 from contextlib import ExitStack

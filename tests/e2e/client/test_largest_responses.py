@@ -1,7 +1,5 @@
 """Tests that the largest responses on the local socket and over HTTP are paged or rejected."""
 
-from __future__ import annotations
-
 import socket
 from contextlib import ExitStack
 

@@ -1,7 +1,5 @@
 """Tests a daemon with a limited address space, including the cheaper workloads of tests/soak/memory_cap.py."""
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 

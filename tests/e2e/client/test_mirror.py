@@ -1,7 +1,5 @@
 """Tests of `follow`, whose mapping stays readable through an outage and says whether it is current."""
 
-from __future__ import annotations
-
 import gc
 import json
 import shutil

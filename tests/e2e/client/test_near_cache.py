@@ -3,8 +3,6 @@
 A cached read must never be older than a state that the client's connection has already seen.
 """
 
-from __future__ import annotations
-
 import os
 import signal
 import time

@@ -1,7 +1,5 @@
 """Tests that a client starts before its daemon and outlives it: `lazy`, and the handlers of `on` and `reply`."""
 
-from __future__ import annotations
-
 import shutil
 import subprocess
 import sys

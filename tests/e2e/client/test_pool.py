@@ -1,7 +1,5 @@
 """Tests of `Cluster`, the client for several daemons: load balancing, failover and retries."""
 
-from __future__ import annotations
-
 import os
 import signal
 from collections import Counter

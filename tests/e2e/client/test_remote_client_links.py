@@ -1,7 +1,5 @@
 """Tests of what a remote client's connections cost while idle, and of which members they trust."""
 
-from __future__ import annotations
-
 import re
 import subprocess
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Tests of remote clients, which use a ticket to access the cluster from a machine without a node."""
 
-from __future__ import annotations
-
 import json
 import signal
 import subprocess

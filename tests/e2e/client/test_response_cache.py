@@ -1,7 +1,5 @@
 """Tests that the daemon's cached read responses always equal freshly computed ones."""
 
-from __future__ import annotations
-
 from random import Random
 from threading import Event, Thread
 from typing import Any

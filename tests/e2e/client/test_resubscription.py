@@ -1,7 +1,5 @@
 """Tests that subscriptions resume after a daemon restart and miss nothing that a member still buffers."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Tests of session consistency: a client that passes its last token sees no older state on any node."""
 
-from __future__ import annotations
-
 from base64 import urlsafe_b64decode, urlsafe_b64encode
 from collections.abc import Iterator
 from itertools import islice

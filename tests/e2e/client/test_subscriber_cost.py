@@ -1,7 +1,5 @@
 """The work of a write, an event or an invalidation does not grow with the number of unrelated subscribers."""
 
-from __future__ import annotations
-
 from contextlib import ExitStack
 
 import pytest

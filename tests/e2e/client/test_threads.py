@@ -1,7 +1,5 @@
 """Tests that threads which share a blocking client neither wait for each other's calls nor fail them."""
 
-from __future__ import annotations
-
 import os
 import signal
 import threading

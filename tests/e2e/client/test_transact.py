@@ -1,7 +1,5 @@
 """Tests of `transact`, `LockLost`, and durations that are given as a `timedelta`."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack

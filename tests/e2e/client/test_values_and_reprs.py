@@ -1,7 +1,5 @@
 """Tests of what a person sees of values, clients, watches and locks."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 import anyio

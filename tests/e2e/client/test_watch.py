@@ -1,7 +1,5 @@
 """Tests that `watch` delivers key changes to every kind of client, across nodes and pauses, without silent gaps."""
 
-from __future__ import annotations
-
 import json
 import signal
 import subprocess

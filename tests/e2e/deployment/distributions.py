@@ -1,7 +1,5 @@
 """Builds the archives and the git repository from which peernode is installed."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

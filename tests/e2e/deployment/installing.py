@@ -1,7 +1,5 @@
 """Installs a service under an imitation of systemd."""
 
-from __future__ import annotations
-
 import os
 import shlex
 import subprocess

@@ -1,7 +1,5 @@
 """The methods that only the owner of a daemon may call."""
 
-from __future__ import annotations
-
 OWNER_ONLY_METHODS = {
     "cluster.forget",
     "cluster.join",

@@ -1,7 +1,5 @@
 """Tests of unordered startup at boot: under systemd, in containers, on volumes, and with /run being cleaned."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import signal

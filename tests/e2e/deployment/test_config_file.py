@@ -1,7 +1,5 @@
 """Tests of `run --config` and of the systemd unit that `service` prints."""
 
-from __future__ import annotations
-
 import codecs
 import configparser
 import re

@@ -1,7 +1,5 @@
 """Tests that a first start which ends early leaves nothing that spoils the next one."""
 
-from __future__ import annotations
-
 import socket
 import subprocess
 import sys

@@ -4,8 +4,6 @@ The environments share the packages of the test environment, so nothing is downl
 peernode, which is installed through a .pth file that Python reads only in an environment's own site-packages.
 """
 
-from __future__ import annotations
-
 import json
 import re
 import shutil

@@ -1,7 +1,5 @@
 """Tests of nodes that have only link-local IPv6 addresses."""
 
-from __future__ import annotations
-
 from ...waiting import wait_until
 from ..harness.daemons import Daemons
 from ..harness.network_namespaces import hosts

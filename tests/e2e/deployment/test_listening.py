@@ -1,7 +1,5 @@
 """The ports of a daemon listen on every address of a name, and a failure to listen gives its true cause."""
 
-from __future__ import annotations
-
 import socket
 from contextlib import closing
 

@@ -1,7 +1,5 @@
 """`/livez` answers during each step of a start, a repair and a stop that takes long with a large database."""
 
-from __future__ import annotations
-
 import os
 import signal
 import sqlite3

@@ -1,7 +1,5 @@
 """Tests of the files in `docs/deploy/`. `python -m tests.soak.deployment` is the long version."""
 
-from __future__ import annotations
-
 import json
 import subprocess
 import sys

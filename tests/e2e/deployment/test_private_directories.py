@@ -1,7 +1,5 @@
 """A daemon never refuses a directory that an earlier start has created as the parent of another."""
 
-from __future__ import annotations
-
 import stat
 import subprocess
 import sys

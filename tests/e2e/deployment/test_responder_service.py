@@ -1,7 +1,5 @@
 """A responder as a service: what its commands inherit, how it ends, and how it is removed."""
 
-from __future__ import annotations
-
 import signal
 from pathlib import Path
 

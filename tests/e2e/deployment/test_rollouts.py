@@ -1,7 +1,5 @@
 """What an operator sees while members are replaced and added."""
 
-from __future__ import annotations
-
 import re
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests of daemons in services and containers: without a home, with a new host name, or with odd settings."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import signal

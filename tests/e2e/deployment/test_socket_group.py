@@ -1,7 +1,5 @@
 """Tests of `run --socket-group`: the operations open to the group, and those reserved for the daemon's owner."""
 
-from __future__ import annotations
-
 import multiprocessing
 import os
 import socket

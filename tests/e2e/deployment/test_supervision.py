@@ -1,7 +1,5 @@
 """How commands behave as the main process of a unit, and how `service --install` waits for them."""
 
-from __future__ import annotations
-
 import os
 import socket
 import sqlite3

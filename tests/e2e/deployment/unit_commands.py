@@ -1,7 +1,5 @@
 """Reads the command line of a unit."""
 
-from __future__ import annotations
-
 import re
 import shlex
 

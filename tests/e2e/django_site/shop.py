@@ -33,9 +33,9 @@ from django.core.cache import cache  # noqa: E402
 from django.core.management import execute_from_command_line  # noqa: E402
 from django.core.wsgi import get_wsgi_application  # noqa: E402
 from django.http import HttpResponse  # noqa: E402
+from django.tasks import task  # noqa: E402
 from django.urls import path  # noqa: E402
 from django.views.decorators.cache import cache_page  # noqa: E402
-from django_tasks import task  # noqa: E402
 
 
 def log_in(request, name):

@@ -1,7 +1,5 @@
 """A daemon patch that replaces the system's resolver."""
 
-from __future__ import annotations
-
 FAKE_RESOLVER = """
 import socket, threading
 real = socket.getaddrinfo

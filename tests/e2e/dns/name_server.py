@@ -1,7 +1,5 @@
 """Starts a daemon with `--dns`, registers instances on it, and sends it queries."""
 
-from __future__ import annotations
-
 import socket
 from collections.abc import Iterator
 from contextlib import closing, contextmanager

@@ -1,7 +1,5 @@
 """Runs the proxies and the resolver with the configurations of the DNS guide."""
 
-from __future__ import annotations
-
 import re
 import socket
 import subprocess

@@ -1,7 +1,5 @@
 """Tests the content and the format of DNS responses. docs/reference/dns.md specifies them."""
 
-from __future__ import annotations
-
 import socket
 from collections import Counter
 

@@ -1,7 +1,5 @@
 """Runs the examples of the DNS guide with dig, Unbound, nginx and HAProxy."""
 
-from __future__ import annotations
-
 import os
 import re
 import signal

@@ -4,8 +4,6 @@ Each program's default timers are replaced by ones with which a missing setting 
 hour. The guide's own settings come later in the file, and are used unchanged.
 """
 
-from __future__ import annotations
-
 import re
 import threading
 import time

@@ -1,7 +1,5 @@
 """Tests the options and the limits of the DNS port, and its answers while the cluster changes."""
 
-from __future__ import annotations
-
 import select
 import socket
 from contextlib import ExitStack, closing, suppress

@@ -1,7 +1,5 @@
 """Tests that a service with slow host names or many keys costs only itself, and what survives a resolver's outage."""
 
-from __future__ import annotations
-
 import socket
 import threading
 from contextlib import closing

@@ -1,7 +1,5 @@
 """Parses the examples of a page, runs them in a shell, and compares their output."""
 
-from __future__ import annotations
-
 import os
 import re
 import select

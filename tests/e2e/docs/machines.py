@@ -9,8 +9,6 @@ A test opens its sections with `examples_in`, takes each example by its first wo
 test fails if one is left over. `check_sections` fails if the page has examples in a section without a test.
 """
 
-from __future__ import annotations
-
 import os
 import re
 import signal

@@ -1,7 +1,5 @@
 """Tests of `peernode demo`, the first command that new users run."""
 
-from __future__ import annotations
-
 import json
 import os
 import signal

@@ -3,8 +3,6 @@
 tests/soak/deployment/installations.py runs the commands that install peernode, because they need a package index.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator
 from contextlib import ExitStack

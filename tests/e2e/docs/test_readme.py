@@ -15,8 +15,6 @@ Rules for writing a block:
 - The shell's own job notifications are ignored.
 """
 
-from __future__ import annotations
-
 import re
 import shutil
 import subprocess

@@ -1,7 +1,5 @@
 """The servers of the small recipes start without their daemon, and outlive its crash."""
 
-from __future__ import annotations
-
 import os
 import runpy
 import signal

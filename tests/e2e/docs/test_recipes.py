@@ -1,7 +1,5 @@
 """Runs the recipes in docs/recipes/ as a reader would."""
 
-from __future__ import annotations
-
 import os
 import signal
 import subprocess

@@ -1,7 +1,5 @@
 """Checks the response fields and access rules in docs/reference/rpc.md against a daemon."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator
 from hashlib import sha256
@@ -53,10 +51,12 @@ def test_every_response_field_is_documented(daemons: Daemons) -> None:
 def test_group_accessible_methods_are_documented() -> None:
     """The RPC reference lists, by name or prefix, exactly the methods that `--socket-group` users may call."""
     section = SOCKET.partition("\n## Access control\n")[2].partition("\n## ")[0]
-    documented = " ".join(section.split()).partition("only these methods:")[2]
+    listed = " ".join(section.split()).partition("only these methods:")[2]
+    documented, _, excepted = listed.partition(", except ")
     theirs = tuple(re.findall(r"`([a-z]+\.[a-z_]*)`", documented))
 
-    assert {method for method in METHODS if not method.startswith(theirs)} == OWNER_ONLY_METHODS
+    others = {method for method in METHODS if not method.startswith(theirs) or f"`{method}`" in excepted}
+    assert others == OWNER_ONLY_METHODS
 
 
 def by_group() -> dict[str, list[list[str]]]:

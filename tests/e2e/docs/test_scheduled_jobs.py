@@ -1,7 +1,5 @@
 """The crontab lines of the recipes are silent on an ordinary night, and report a night without a majority."""
 
-from __future__ import annotations
-
 import re
 import subprocess
 import sys

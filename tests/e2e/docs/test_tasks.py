@@ -3,8 +3,6 @@
 The examples of docs/guide/offline.md run with the rest of the guide, in test_readme.py.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from pathlib import Path
 

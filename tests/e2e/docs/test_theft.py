@@ -1,7 +1,5 @@
 """The manual's procedure for a stolen machine, run as written while the thief uses that machine."""
 
-from __future__ import annotations
-
 import re
 import shutil
 from contextlib import ExitStack

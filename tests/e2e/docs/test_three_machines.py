@@ -4,8 +4,6 @@ The prompt of a command names its machine. Each machine is a network namespace w
 knows nothing of this checkout. The installation needs a package index.
 """
 
-from __future__ import annotations
-
 import os
 import re
 import signal

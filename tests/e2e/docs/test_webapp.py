@@ -1,7 +1,5 @@
 """The webapp recipe: its own tests, and its workers under load through every kind of outage."""
 
-from __future__ import annotations
-
 import json
 import os
 import re

@@ -1,7 +1,5 @@
 """Waits for daemons with wrong clocks, and lists their keys."""
 
-from __future__ import annotations
-
 from peernode.client import PeernodeError
 
 from ...waiting import wait_until

@@ -1,7 +1,5 @@
 """A local cluster for tests, and a background write load that records acknowledged writes."""
 
-from __future__ import annotations
-
 import threading
 
 from peernode.client import Client, PeernodeError

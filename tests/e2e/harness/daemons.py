@@ -1,7 +1,5 @@
 """Starts real daemon processes for tests, and always stops them by process id."""
 
-from __future__ import annotations
-
 import json
 import os
 import re

@@ -4,8 +4,6 @@ tmpfs is always tested. ext4, XFS and btrfs are images on loop devices, and are 
 `DEMAND_FILE_SYSTEMS=1` makes their tests fail instead of leaving them out, and adds ext4 with small blocks.
 """
 
-from __future__ import annotations
-
 import errno
 import os
 import subprocess

@@ -7,8 +7,6 @@ PR_SET_CHILD_SUBREAPER, so it is used only on Linux. tests/conftest.py enables i
 `fresh_interpreter`. Benchmarks and soak tests that run as programs never use it.
 """
 
-from __future__ import annotations
-
 import ctypes
 import inspect
 import json

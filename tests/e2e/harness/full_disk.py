@@ -1,7 +1,5 @@
 """A disk that is small enough to be filled."""
 
-from __future__ import annotations
-
 import subprocess
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress

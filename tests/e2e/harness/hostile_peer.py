@@ -1,7 +1,5 @@
 """A peer that violates the protocol, using the real keys of a stopped node over a blocking TLS socket."""
 
-from __future__ import annotations
-
 import socket
 import ssl
 import time
@@ -142,7 +140,7 @@ class HostilePeer:
         try:
             while self.sock.recv(65536):
                 pass
-        except (ConnectionError, ssl.SSLError):
+        except ConnectionError, ssl.SSLError:
             pass
         return True
 

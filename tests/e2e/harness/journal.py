@@ -1,7 +1,5 @@
 """Controls whether the latest commits of a daemon are in its journal or in its database."""
 
-from __future__ import annotations
-
 from contextlib import closing, suppress
 from pathlib import Path
 

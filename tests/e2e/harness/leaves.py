@@ -1,7 +1,5 @@
 """Starts real leaves for tests, on this machine or behind the routers of `nat.py`."""
 
-from __future__ import annotations
-
 from peernode.client import Item, PeernodeError
 
 from ...waiting import wait_until

@@ -4,8 +4,6 @@ A lease with a short TTL expires when a loaded machine delays its renewal. These
 and shorten the interval between renewals instead.
 """
 
-from __future__ import annotations
-
 import subprocess
 import sys
 

@@ -4,8 +4,6 @@ Every site uses the network 192.168.1.0/24, and its first machine is 192.168.1.1
 machine that runs the tests. The hubs' gateway drops packets for private addresses silently, as a provider does.
 """
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from collections.abc import Iterator

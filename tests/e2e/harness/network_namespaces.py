@@ -3,15 +3,12 @@
 This requires root, `ip` and `nft`. Without them the tests are skipped, except in CI, where they fail.
 """
 
-from __future__ import annotations
-
 import os
 import shutil
 import subprocess
 from collections.abc import Iterator
 from contextlib import contextmanager
 from itertools import count
-from typing import TypeVar
 
 import pytest
 
@@ -59,9 +56,6 @@ class Host:
         self.run(f"nft '{rules}'")
 
 
-HostT = TypeVar("HostT", bound=Host)
-
-
 class Namespaces:
     """Creates the namespaces of one test, under names that no other test uses."""
 
@@ -69,7 +63,7 @@ class Namespaces:
         self._prefix = f"pn{os.getpid()}-{next(NUMBERS)}"
         self.names: list[str] = []
 
-    def add(self, host: HostT) -> HostT:
+    def add[HostT: Host](self, host: HostT) -> HostT:
         host.name = f"{self._prefix}-{host.name}"
         subprocess.run(["ip", "netns", "add", host.name], check=True)
         self.names.append(host.name)

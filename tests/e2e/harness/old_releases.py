@@ -1,7 +1,5 @@
 """Extracts older code from the git history, to run it together with the current code."""
 
-from __future__ import annotations
-
 import fcntl
 import os
 import subprocess
@@ -50,9 +48,7 @@ def extract_commit(commit: str, directory: Path, *paths: str) -> None:
     """Extract all files of a commit, or only `paths`, into `directory`. May raise `NoHistory`."""
     archive = git("archive", commit, *paths)
     directory.mkdir(parents=True, exist_ok=True)
-    subprocess.run(
-        ["tar", "-x", "-C", directory], input=archive, check=True
-    )  # tarfile has filters from 3.11.4 on
+    subprocess.run(["tar", "-x", "-C", directory], input=archive, check=True)
 
 
 def git(*arguments: str) -> bytes:

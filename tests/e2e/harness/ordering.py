@@ -1,7 +1,5 @@
 """Establishes an order between events in different processes, where the daemon does not promise one."""
 
-from __future__ import annotations
-
 import os
 import signal
 import time

@@ -1,7 +1,5 @@
 """Monkey-patches a real daemon, to inject faults that cannot be caused from outside the process."""
 
-from __future__ import annotations
-
 import ast
 import sys
 

@@ -1,7 +1,5 @@
 """Runs `peernode reply` and `peernode request` for a daemon."""
 
-from __future__ import annotations
-
 import json
 import subprocess
 import sys

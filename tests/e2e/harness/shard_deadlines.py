@@ -1,7 +1,5 @@
 """Raises the deadlines of sharding in a daemon, so that a stalled process does not look like a lost replica."""
 
-from __future__ import annotations
-
 from .patched_daemon import patched
 
 LONGER_DEADLINES = """

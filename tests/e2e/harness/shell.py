@@ -1,7 +1,5 @@
 """Runs CLI commands as subprocesses against two real daemons, and captures their output as bytes."""
 
-from __future__ import annotations
-
 import json
 import os
 import pty

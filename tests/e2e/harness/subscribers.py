@@ -1,7 +1,5 @@
 """Subscribers of every kind that resumes by itself: the command, both Python clients, and an HTTP stream."""
 
-from __future__ import annotations
-
 import json
 import subprocess
 import sys

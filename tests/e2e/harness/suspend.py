@@ -1,7 +1,5 @@
 """Emulates a suspend of the machine for chosen processes, by shifting the clocks that they read."""
 
-from __future__ import annotations
-
 import os
 import signal
 import struct

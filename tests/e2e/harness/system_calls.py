@@ -1,7 +1,5 @@
 """Traces a daemon with strace, and parses the trace into system calls with start and end positions."""
 
-from __future__ import annotations
-
 import os
 import re
 import shutil

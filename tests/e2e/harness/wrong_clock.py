@@ -1,7 +1,5 @@
 """A daemon whose wall clock is wrong, and can be set while it runs."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from .patched_daemon import patched

@@ -1,7 +1,5 @@
 """Dashboard test helpers: Debian's headless Chromium driven by playwright-core, and sample conflicts."""
 
-from __future__ import annotations
-
 import json
 import subprocess
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Fixtures for a cluster that the non-destructive tests of a module share."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 import pytest

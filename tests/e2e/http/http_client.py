@@ -1,7 +1,5 @@
 """A test client for the HTTP frontend, with support for server-sent events."""
 
-from __future__ import annotations
-
 import json
 import socket
 from collections.abc import Iterator

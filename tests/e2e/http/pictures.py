@@ -3,8 +3,6 @@
 python -m tests.e2e.http.pictures
 """
 
-from __future__ import annotations
-
 import json
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """A valid request for each HTTP route, for the tests that cover all routes."""
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 from peernode.client import Client

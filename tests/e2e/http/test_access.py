@@ -1,7 +1,5 @@
 """Tests of HTTP authentication, error responses, and liveness and readiness probes."""
 
-from __future__ import annotations
-
 import json
 import re
 from base64 import b64encode

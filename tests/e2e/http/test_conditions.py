@@ -1,7 +1,5 @@
 """Conditional and partial requests, as RFC 9110 specifies them."""
 
-from __future__ import annotations
-
 from concurrent.futures import ThreadPoolExecutor
 from email.utils import parsedate_to_datetime
 

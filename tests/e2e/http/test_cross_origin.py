@@ -1,7 +1,5 @@
 """Tests that a web page of another origin cannot trigger a write."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterator
 from functools import partial

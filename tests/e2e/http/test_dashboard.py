@@ -1,7 +1,5 @@
 """Tests of the dashboard in a real browser."""
 
-from __future__ import annotations
-
 import pytest
 
 from ...waiting import wait_until

@@ -1,7 +1,5 @@
 """The dashboard acts once, acts only on what it has shown, and loses neither drafts nor events."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterator
 

@@ -1,7 +1,5 @@
 """Tests of the dashboard of a chain: a server with leaves, their directories and their tills."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager

@@ -1,7 +1,5 @@
 """Tests of what the dashboard says about synchronized directories, in a real browser and with real bridges."""
 
-from __future__ import annotations
-
 import json
 import signal
 from contextlib import closing

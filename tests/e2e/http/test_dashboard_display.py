@@ -1,7 +1,5 @@
 """Tests of the dashboard's key count, its navigation on a phone, and how it shows invisible characters."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterator
 from contextlib import contextmanager

@@ -1,7 +1,5 @@
 """Tests of the dashboard's key browser and editor in a real browser, with and without a login."""
 
-from __future__ import annotations
-
 import json
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests of the dashboard of a hub: what it shows of its sites, and that watching spares their metered links."""
 
-from __future__ import annotations
-
 import json
 import re
 import sqlite3

@@ -1,7 +1,5 @@
 """Tests of how the dashboard's editor guards against mistakes: the warning about JSON, and undo."""
 
-from __future__ import annotations
-
 import json
 
 import pytest

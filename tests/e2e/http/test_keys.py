@@ -1,7 +1,5 @@
 """Tests of keys as HTTP resources, and of watches and events as server-sent event streams."""
 
-from __future__ import annotations
-
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, closing
 from http.client import HTTPConnection

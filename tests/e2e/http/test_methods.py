@@ -1,7 +1,5 @@
 """Tests of the HTTP routes for socket methods, events, transactions, locks and keyspaces."""
 
-from __future__ import annotations
-
 import json
 from base64 import b64encode
 from contextlib import ExitStack

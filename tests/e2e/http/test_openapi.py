@@ -1,7 +1,5 @@
 """Tests that the OpenAPI document describes what a daemon really answers, and that clients can be made from it."""
 
-from __future__ import annotations
-
 import subprocess
 from collections.abc import Iterator
 from pathlib import Path

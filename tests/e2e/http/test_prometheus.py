@@ -1,7 +1,5 @@
 """Tests that run a real Prometheus with the configuration in docs/monitoring/, with shorter intervals."""
 
-from __future__ import annotations
-
 import json
 import re
 import subprocess

@@ -1,7 +1,5 @@
 """Without a token or --require-user, the HTTP port admits the Unix users that the local socket admits."""
 
-from __future__ import annotations
-
 import json
 import os
 import pwd

@@ -1,7 +1,5 @@
 """The absence of a key overrules an intact row only where a purged delete explains it."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import signal

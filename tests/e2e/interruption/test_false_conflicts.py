@@ -1,7 +1,5 @@
 """A node returns over a slow link after a file was deleted, purged and written again."""
 
-from __future__ import annotations
-
 import json
 import os
 from contextlib import closing

@@ -1,7 +1,5 @@
 """A member dies while it uploads a backlog, so that the survivors hold only a part of its writes."""
 
-from __future__ import annotations
-
 import json
 
 import pytest

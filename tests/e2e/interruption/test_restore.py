@@ -1,7 +1,5 @@
 """`restore` on a node whose catch-up broke half way."""
 
-from __future__ import annotations
-
 import json
 import os
 

@@ -1,7 +1,5 @@
 """A site behind NAT uploads a backlog over a link on which one chunk takes several times the sync timeout."""
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 

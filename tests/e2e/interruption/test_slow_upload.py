@@ -1,7 +1,5 @@
 """A site uploads a backlog over a slow link, while another one returns with a single write."""
 
-from __future__ import annotations
-
 import json
 import os
 

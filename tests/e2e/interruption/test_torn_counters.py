@@ -1,7 +1,5 @@
 """Counters after an absence during which tombstones were purged."""
 
-from __future__ import annotations
-
 import json
 import os
 

@@ -1,7 +1,5 @@
 """Writes and reads blobs on a leaf, and measures the traffic."""
 
-from __future__ import annotations
-
 import re
 from random import Random
 

@@ -1,7 +1,5 @@
 """A hub and its leaves with bridges, and their files and databases."""
 
-from __future__ import annotations
-
 import sqlite3
 import subprocess
 from collections.abc import Iterator

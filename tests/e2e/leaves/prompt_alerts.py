@@ -1,7 +1,5 @@
 """The patch that shortens the delays of alerts."""
 
-from __future__ import annotations
-
 from ..harness.patched_daemon import patched
 
 PROMPT = patched(

@@ -1,7 +1,5 @@
 """A server and a shop with the commands of docs/recipes/shops, as plain processes that can reboot together."""
 
-from __future__ import annotations
-
 import shutil
 import sqlite3
 from collections.abc import Callable, Iterator

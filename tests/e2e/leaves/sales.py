@@ -1,7 +1,5 @@
 """Records sales in the database of a till."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from ..bridges.keep import rows

@@ -1,7 +1,5 @@
 """Adds leaves that requests can select."""
 
-from __future__ import annotations
-
 from ...waiting import DEADLINE_S, wait_until
 from ..access.users import grant_params
 from ..harness.daemons import Daemon, Daemons

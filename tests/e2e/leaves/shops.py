@@ -1,7 +1,5 @@
 """A shop whose till is sent from a machine that can be replaced."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

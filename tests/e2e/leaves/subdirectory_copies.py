@@ -1,7 +1,5 @@
 """Copies of one subdirectory of a shared directory."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 

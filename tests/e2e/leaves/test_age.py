@@ -1,7 +1,5 @@
 """What builds up over a leaf's life, with limits so low that a few starts reach them."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """Whichever process or path of a shop breaks, the one alert fires and names the cause."""
 
-from __future__ import annotations
-
 import json
 import os
 import re

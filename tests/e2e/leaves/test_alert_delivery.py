@@ -1,7 +1,5 @@
 """The alert arrives although its command fails or hangs, or the daemon has never started."""
 
-from __future__ import annotations
-
 import socket
 import subprocess
 import sys

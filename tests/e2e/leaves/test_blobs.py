@@ -1,7 +1,5 @@
 """Blobs cross a leaf link in both directions, and only as a part of the rows in the leaf's ranges."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from pathlib import Path
 

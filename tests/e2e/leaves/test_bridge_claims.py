@@ -1,7 +1,5 @@
 """No command claims that the cluster has a bridge's data, or that it is the cluster's, without evidence."""
 
-from __future__ import annotations
-
 import json
 import os
 import re

@@ -1,7 +1,5 @@
 """The bridges of a leaf recover by themselves from a wrong hub, and leave nothing in `local/refused`."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import signal

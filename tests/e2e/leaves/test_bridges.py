@@ -1,7 +1,5 @@
 """The bridges work on a leaf, and those beside its members survive whatever it writes."""
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 from random import Random

@@ -1,7 +1,5 @@
 """Tests of leaves whose only hub has damaged rows, or many tombstones."""
 
-from __future__ import annotations
-
 import sqlite3
 from contextlib import closing
 from pathlib import Path

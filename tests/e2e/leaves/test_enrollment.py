@@ -1,7 +1,5 @@
 """Tests of `run --leaf`: tickets, data directories and exit codes."""
 
-from __future__ import annotations
-
 import subprocess
 
 import pytest

@@ -1,7 +1,5 @@
 """The grants of a leaf's user say which commands must run at its site, and which on a member."""
 
-from __future__ import annotations
-
 import signal
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Setups in which no command is missing raise no alarm, on the member or for its leaves."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 

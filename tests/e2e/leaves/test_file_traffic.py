@@ -1,7 +1,5 @@
 """What the changes of a large file cost on the link of a metered leaf or member, in each direction."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from random import Random
 

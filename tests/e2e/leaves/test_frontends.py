@@ -1,7 +1,5 @@
 """A leaf applies its grants to the socket, Redis and HTTP alike, and claims no more than it knows."""
 
-from __future__ import annotations
-
 import json
 import signal
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """The remedy that a leaf or a bridge names for a missing grant or keyspace is one that helps."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """A shop's bridges keep sending while a large download delays the answers of its server."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from peernode.bridges.sql_keep.shared.sent_format import IMAGE_PREFIX

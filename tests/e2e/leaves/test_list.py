@@ -1,7 +1,5 @@
 """What the members show of their leaves: `leaf list`, the metrics and the dashboard."""
 
-from __future__ import annotations
-
 import json
 import re
 import signal

@@ -1,7 +1,5 @@
 """A hub that changes its port or name keeps its leaves, or says which ones it has left behind."""
 
-from __future__ import annotations
-
 from ...waiting import wait_until
 from ..harness.daemons import Daemon, Daemons
 from ..harness.leaves import add_leaf, await_uplink, start_leaf

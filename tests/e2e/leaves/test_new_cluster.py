@@ -1,7 +1,5 @@
 """After a change of cluster or user, a leaf uploads nothing old, and keeps what differs in `local/refused`."""
 
-from __future__ import annotations
-
 from ...waiting import wait_until
 from ..harness.daemons import Daemon, Daemons
 from ..harness.leaves import REFUSED, add_leaf, await_values, invite_leaf, start_leaf, values_of

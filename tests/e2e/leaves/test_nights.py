@@ -1,7 +1,5 @@
 """With `--problems` and `--away` together, a site that is switched off is reported only after its own limit."""
 
-from __future__ import annotations
-
 import json
 import subprocess
 from pathlib import Path

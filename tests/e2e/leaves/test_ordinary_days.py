@@ -1,7 +1,5 @@
 """A short disk, a server that has missed a change, a disk snapshot or a wrong clock stops no shop."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from pathlib import Path
 

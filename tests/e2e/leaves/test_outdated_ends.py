@@ -1,7 +1,5 @@
 """The link of a leaf has no version number, so each end refuses another that lacks a field which it needs."""
 
-from __future__ import annotations
-
 import pytest
 
 from ...waiting import wait_until

@@ -1,7 +1,5 @@
 """A write whose grant is removed before its upload stays readable in `local/refused`, whatever its size."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import contextmanager
 

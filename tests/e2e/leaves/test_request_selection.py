@@ -1,7 +1,5 @@
 """Requests to a metered leaf whose tags change, whose responder is busy, or whose command prints much or nothing."""
 
-from __future__ import annotations
-
 import json
 import signal
 import subprocess

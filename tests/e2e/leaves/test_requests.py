@@ -1,7 +1,5 @@
 """Requests to the leaves of two members, one of which lies."""
 
-from __future__ import annotations
-
 import json
 import shutil
 import signal

@@ -1,7 +1,5 @@
 """Tests of leaves that lose their access, and of leaves and remote clients whose member is revoked."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

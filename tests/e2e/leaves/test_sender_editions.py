@@ -1,7 +1,5 @@
 """A sender keeps one whole version in the cluster, across outages, restarts and lost rows."""
 
-from __future__ import annotations
-
 import signal
 
 import pytest

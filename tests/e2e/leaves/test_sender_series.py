@@ -1,7 +1,5 @@
 """A sender on a leaf reuses its keys across restarts while one of two hubs is away."""
 
-from __future__ import annotations
-
 import pytest
 
 from peernode.bridges.sql_keep.shared.sent_store import SentStore

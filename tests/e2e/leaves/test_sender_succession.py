@@ -1,7 +1,5 @@
 """A sender on a leaf whose file was prepared elsewhere or was overwritten after its recovery."""
 
-from __future__ import annotations
-
 import shutil
 import sqlite3
 import subprocess

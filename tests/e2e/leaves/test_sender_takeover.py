@@ -1,7 +1,5 @@
 """No sender deletes a version that it has not seen, none blocks its successor, and none fills the till's disk."""
 
-from __future__ import annotations
-
 import json
 import shutil
 from pathlib import Path

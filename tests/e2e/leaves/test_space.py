@@ -1,7 +1,5 @@
 """No user of a leaf can fill the disk of its hub or of a backup, and the records of a former member go away."""
 
-from __future__ import annotations
-
 import json
 import shutil
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """A command that a node expects and lacks is a problem, with its cause, on that node and on the leaf's member."""
 
-from __future__ import annotations
-
 import signal
 from pathlib import Path
 

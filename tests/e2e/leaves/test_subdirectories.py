@@ -1,7 +1,5 @@
 """Each leaf receives its own subdirectory of one directory that a member shares."""
 
-from __future__ import annotations
-
 import json
 import shutil
 import unicodedata

@@ -1,7 +1,5 @@
 """A leaf's subdirectory has the protection and the comparisons that a whole directory has."""
 
-from __future__ import annotations
-
 import json
 import shutil
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Tests of how a leaf stays connected."""
 
-from __future__ import annotations
-
 import os
 import signal
 from contextlib import suppress

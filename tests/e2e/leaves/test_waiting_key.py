@@ -1,7 +1,5 @@
 """An edit whose earlier version only a dead member has delays no other key of its leaf."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path

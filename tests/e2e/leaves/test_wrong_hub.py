@@ -1,7 +1,5 @@
 """A leaf loses no write because its member is stale or restored, or lacks a grant for a while."""
 
-from __future__ import annotations
-
 import shutil
 from collections.abc import Iterator
 from contextlib import contextmanager

@@ -1,7 +1,5 @@
 """Checks whether a leaf counts its sales as sent."""
 
-from __future__ import annotations
-
 from ...waiting import wait_until
 from ..harness.daemons import Daemon, Daemons
 from ..harness.leaves import (

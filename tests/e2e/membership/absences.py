@@ -1,7 +1,5 @@
 """Lists the members that are away."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from ..harness.daemons import Daemon

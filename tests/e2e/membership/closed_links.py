@@ -1,7 +1,5 @@
 """Finds out why a link was closed."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from peernode.protocol.errors import CloseReason

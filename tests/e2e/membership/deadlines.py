@@ -1,7 +1,5 @@
 """Raises the deadlines of failure detection, for tests that expect exact changes of a member's state."""
 
-from __future__ import annotations
-
 from ..harness.patched_daemon import patched
 
 IGNORES_STALLS = patched("""

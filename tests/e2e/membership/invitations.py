@@ -1,7 +1,5 @@
 """Creates and lists tickets."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from ..harness.daemons import Daemon

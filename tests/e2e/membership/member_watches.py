@@ -1,7 +1,5 @@
 """Watches the list of members."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Failure detection when another program takes over the address of a dead member."""
 
-from __future__ import annotations
-
 import socket
 from collections.abc import Callable
 from contextlib import closing, suppress

@@ -1,7 +1,5 @@
 """`members --away` and `members watch --away` report absent members, across restarts of the daemon."""
 
-from __future__ import annotations
-
 import json
 import shutil
 

@@ -3,8 +3,6 @@
 The drills in tests/sim/cluster check the detection times in virtual time, and tests/bench/detection.py measures them.
 """
 
-from __future__ import annotations
-
 import os
 import re
 import signal

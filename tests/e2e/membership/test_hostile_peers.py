@@ -4,8 +4,6 @@ Each violation must be counted and logged under the right close reason, and repo
 established. The two honest members must be unaffected.
 """
 
-from __future__ import annotations
-
 import resource
 import socket
 import ssl
@@ -474,7 +472,7 @@ def is_closed_by_peer(sock: socket.socket) -> bool:
     """Block on the socket, and return whether the other end closes it without sending data."""
     try:
         return sock.recv(1) == b""
-    except (ConnectionError, ssl.SSLError):
+    except ConnectionError, ssl.SSLError:
         return True
 
 

@@ -1,7 +1,5 @@
 """Admission of real daemons to a cluster: which tickets are accepted, and what state a failed join leaves."""
 
-from __future__ import annotations
-
 import re
 import socket
 import stat

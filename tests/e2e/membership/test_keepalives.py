@@ -1,7 +1,5 @@
 """A node whose turn or message takes seconds is not reported as stalled, as long as it makes progress."""
 
-from __future__ import annotations
-
 import os
 import socket
 from contextlib import ExitStack

@@ -1,7 +1,5 @@
 """A member that has died stays a problem after the member list has dropped it, which normally takes a day."""
 
-from __future__ import annotations
-
 import json
 
 from ...waiting import wait_until

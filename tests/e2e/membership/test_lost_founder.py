@@ -1,7 +1,5 @@
 """A cluster admits nodes without the issuer of their ticket, and its first node notices a lost data directory."""
 
-from __future__ import annotations
-
 import json
 import re
 import shutil

@@ -1,7 +1,5 @@
 """Members in separate network namespaces, with realistic firewalls and network configurations."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import signal

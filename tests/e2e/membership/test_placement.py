@@ -1,7 +1,5 @@
 """An operator creates, inspects and shrinks a sharded keyspace on real daemons."""
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Revoking a live member removes it from all nodes immediately and permanently, but keeps its writes."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from pathlib import Path
 from typing import NamedTuple

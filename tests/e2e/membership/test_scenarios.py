@@ -3,8 +3,6 @@
 `python -m tests.soak.membership_scenarios` runs all of them.
 """
 
-from __future__ import annotations
-
 from ...sim.cluster.scenarios.membership import killed_one_by_one
 from ...soak.membership_scenarios import run_scenario
 from ...waiting import DEADLINE_S

@@ -1,7 +1,5 @@
 """Joining through seeds that start late, run on the same machine, or are the node itself."""
 
-from __future__ import annotations
-
 import socket
 
 from ...waiting import wait_until

@@ -1,7 +1,5 @@
 """The alert treats a voter that was stopped as absent, and blames no other member while a majority remains."""
 
-from __future__ import annotations
-
 from peernode.cli.leaf_list import member_problems
 from peernode.client import Client
 

@@ -3,8 +3,6 @@
 The leases last so long that a wait which ignores the suspend outlasts the test.
 """
 
-from __future__ import annotations
-
 import os
 import signal
 import sqlite3

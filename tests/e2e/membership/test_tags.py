@@ -1,7 +1,5 @@
 """`peernode tags` with real daemons: propagation to other members, and persistence across a crash."""
 
-from __future__ import annotations
-
 import json
 
 import pytest

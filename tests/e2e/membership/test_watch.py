@@ -1,7 +1,5 @@
 """`members watch` and its client API report every membership change with its reason."""
 
-from __future__ import annotations
-
 import json
 import shutil
 import signal

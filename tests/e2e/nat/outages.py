@@ -1,7 +1,5 @@
 """Cuts a site off for a while."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import contextmanager
 

@@ -1,7 +1,5 @@
 """Writes keys and commits transactions on sites."""
 
-from __future__ import annotations
-
 from ...waiting import wait_until
 from ..harness.nat import Internet
 

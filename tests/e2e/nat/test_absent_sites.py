@@ -1,7 +1,5 @@
 """A hub reports its absent sites, although it has no majority to declare them dead."""
 
-from __future__ import annotations
-
 import pytest
 
 from ...waiting import wait_until

@@ -1,7 +1,5 @@
 """An address is handed out only where it leads to its member: in tickets, the catalog, DNS and `doctor`."""
 
-from __future__ import annotations
-
 import json
 import subprocess
 import sys

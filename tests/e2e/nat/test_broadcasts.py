@@ -1,7 +1,5 @@
 """What an offline site broadcasts reaches the other sites, although it never gets a link to them."""
 
-from __future__ import annotations
-
 import subprocess
 from collections.abc import Iterator
 from contextlib import contextmanager

@@ -1,7 +1,5 @@
 """Two machines from one SD card: one keeps running, `health` names the fault, and its remedy loses nothing."""
 
-from __future__ import annotations
-
 import shutil
 import subprocess
 from pathlib import Path

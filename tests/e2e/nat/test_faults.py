@@ -1,7 +1,5 @@
 """Failures of sites, hubs and routers, and unusual layouts. Each has its own cluster, and waits for the long run."""
 
-from __future__ import annotations
-
 import json
 import os
 import signal

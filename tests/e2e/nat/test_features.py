@@ -4,8 +4,6 @@ Each feature is first used right after a restart of `a`, when it has no relayed 
 share a cluster; the long run repeats them with a witness as the hub, and with two hubs.
 """
 
-from __future__ import annotations
-
 import json
 import os
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """What a metered site pays for the failures of other members, and how soon it is back."""
 
-from __future__ import annotations
-
 import os
 import re
 import signal

@@ -1,7 +1,5 @@
 """Members ride out the outages that their network profiles allow. The long run uses the profiles' own times."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
@@ -85,7 +83,9 @@ def test_outage_is_a_death_only_after_the_profiles_time(
             assert registered(net) == REMOTE
             before = leases(net)
         net.await_alive()
-        wait_until(lambda: all(map(ne, leases(net), before)), outage_s + DEADLINE_S, "the renewals")
+        wait_until(
+            lambda: all(map(ne, leases(net), before, strict=False)), outage_s + DEADLINE_S, "the renewals"
+        )
 
         assert net.deaths() == []
         assert [it["fence"] for it in leases(net)] == [it["fence"] for it in before]

@@ -1,7 +1,5 @@
 """A hub relays although some member cannot dial it, and sites catch up although their hub stores nothing."""
 
-from __future__ import annotations
-
 import json
 import os
 import subprocess

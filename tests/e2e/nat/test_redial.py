@@ -1,7 +1,5 @@
 """A hub cannot dial its sites: they find it again, admit its successor, and wait for slow name servers."""
 
-from __future__ import annotations
-
 import re
 import shutil
 import subprocess

@@ -1,7 +1,5 @@
 """A member is declared dead in time and only then, also after a hub's outage, in a chain, and through a proxy."""
 
-from __future__ import annotations
-
 import os
 import select
 import signal

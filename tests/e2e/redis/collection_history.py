@@ -9,8 +9,6 @@ without a reply may or may not have happened. The checker sees only requests, re
 all three daemons share.
 """
 
-from __future__ import annotations
-
 import argparse
 import tempfile
 import time

@@ -1,7 +1,5 @@
 """Fixtures for a real Redis server and for nodes with the Redis frontend."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from pathlib import Path
 

@@ -6,8 +6,6 @@ Two connections alternate at random, so that one modifies keys that the other wa
 listed in docs/reference/redis.md; for those, `replies_match` compares only the reply type.
 """
 
-from __future__ import annotations
-
 import argparse
 import re
 import sys
@@ -46,7 +44,9 @@ def replies_match(request: list[str], ours: bytes, theirs: bytes) -> bool:
 def exec_replies_match(requests: list[list[str]], ours: bytes, theirs: bytes) -> bool:
     """Return whether two EXEC replies match, by applying `replies_match` to each queued request."""
     mine, other = split_array(ours), split_array(theirs)
-    return len(mine) == len(other) == len(requests) and all(map(replies_match, requests, mine, other))
+    return len(mine) == len(other) == len(requests) and all(
+        map(replies_match, requests, mine, other, strict=False)
+    )
 
 
 class Comparison:
@@ -129,7 +129,7 @@ def main() -> int:
         daemon = daemons("a").start("--redis", f"127.0.0.1:{ours}")
         try:
             difference = compare(ours, theirs, options.seed, options.answers)
-        except (EOFError, ConnectionError):
+        except EOFError, ConnectionError:
             code = daemon.wait()
             difference = f"seed {options.seed}: the node has ended with {code}\n{daemon.log.read_text()}"
     print(difference or f"{options.answers} answers are the same")

@@ -5,8 +5,6 @@ fits into memory, and one beyond that. At each size every command is sent alone,
 in a script. It must be served, or refused with a message that names a limit.
 """
 
-from __future__ import annotations
-
 import re
 from typing import NamedTuple
 

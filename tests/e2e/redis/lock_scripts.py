@@ -1,5 +1,3 @@
 """The script with which Redis clients release a lock."""
 
-from __future__ import annotations
-
 RELEASE = 'if redis.call("get", KEYS[1]) == ARGV[1] then return redis.call("del", KEYS[1]) else return 0 end'

@@ -1,7 +1,5 @@
 """Scripts that use Lua's libraries, and their evaluation."""
 
-from __future__ import annotations
-
 from .resp import RespClient
 
 NUMBERS = {

@@ -1,7 +1,5 @@
 """Two nodes with Redis ports that can be partitioned and synchronized."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import contextmanager
 

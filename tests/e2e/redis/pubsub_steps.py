@@ -1,7 +1,5 @@
 """Plays a sequence of publish/subscribe commands."""
 
-from __future__ import annotations
-
 from .resp import RespClient, encode
 
 Step = tuple[int, tuple[str | bytes, ...], int]

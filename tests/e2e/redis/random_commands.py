@@ -1,7 +1,5 @@
 """Generates random Redis requests that use every command and option, in valid and invalid positions."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from random import Random
 

@@ -6,8 +6,6 @@ Most expressions have the type that their place requires, so that a script gets 
 make the evaluator give up halfway.
 """
 
-from __future__ import annotations
-
 import argparse
 import re
 import tempfile

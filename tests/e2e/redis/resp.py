@@ -1,7 +1,5 @@
 """A minimal Redis client that returns replies as raw RESP bytes."""
 
-from __future__ import annotations
-
 import socket
 from collections.abc import Iterable
 

@@ -1,7 +1,5 @@
 """Runs a real Redis server for tests, as a child process with a free local port and its own directory."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import subprocess
@@ -16,9 +14,6 @@ from peernode.sandbox import launcher
 
 from ...waiting import DEADLINE_S, wait_until
 from .resp import RespClient
-
-NO_LUPA = "import sys\nsys.modules['lupa'] = None\n"
-"""Code for `patched` that simulates a daemon without Lua, as on Python 3.15."""
 
 _reserved_ports: deque[int] = deque(maxlen=100)
 

@@ -4,8 +4,6 @@ The measure is the CPU time of the daemon's main thread. Whether the peer report
 real time, and an overloaded machine can hold up any process for that long.
 """
 
-from __future__ import annotations
-
 import re
 
 from peernode.protocol.config import Config

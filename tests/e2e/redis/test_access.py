@@ -1,7 +1,5 @@
 """Tests of access control and option validation for a node's Redis port."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

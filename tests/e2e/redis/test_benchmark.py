@@ -1,7 +1,5 @@
 """Tests that an unmodified redis-benchmark runs against a node."""
 
-from __future__ import annotations
-
 from tests.bench.redis_benchmark import CASES, OURS, THEIRS, measure
 
 

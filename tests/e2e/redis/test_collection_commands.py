@@ -3,8 +3,6 @@
 They cover scans, limits, rollback, WATCH, keyspace events and client tracking.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 import pytest

@@ -1,7 +1,5 @@
 """Commands on one collection that two nodes accept during a partition, and what clients see once it has healed."""
 
-from __future__ import annotations
-
 from itertools import product
 
 import pytest

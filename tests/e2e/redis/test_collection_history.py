@@ -1,7 +1,5 @@
 """Runs the history checker in collection_history.py, and tests the checker itself."""
 
-from __future__ import annotations
-
 from itertools import islice
 
 import pytest

@@ -1,7 +1,5 @@
 """Two-node scenarios in which a collection must neither lose a member nor resurrect a removed one."""
 
-from __future__ import annotations
-
 import pytest
 
 from ...waiting import wait_until

@@ -1,7 +1,5 @@
 """Tests of Redis guarantees that go beyond single replies: ordering, durability, cursors and limits."""
 
-from __future__ import annotations
-
 from random import Random
 
 import pytest

@@ -1,7 +1,5 @@
 """The keyspace notifications and invalidations of counters, whose increments do not write the key itself."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests of Redis counters that are incremented on two nodes concurrently."""
 
-from __future__ import annotations
-
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
 

@@ -1,7 +1,5 @@
 """SCAN cursors outlive other scans and restarts, and CLIENT REPLY drops the same answers as in Redis."""
 
-from __future__ import annotations
-
 from itertools import product
 
 from ..harness.patched_daemon import patched

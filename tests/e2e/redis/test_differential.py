@@ -1,7 +1,5 @@
 """Differential tests: a node and a real Redis give the same replies to the same requests."""
 
-from __future__ import annotations
-
 import re
 from random import Random
 

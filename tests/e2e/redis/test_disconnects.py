@@ -1,7 +1,5 @@
 """Tests that all frontends treat a client alike if it disconnects before its requests are read."""
 
-from __future__ import annotations
-
 import os
 import signal
 import socket

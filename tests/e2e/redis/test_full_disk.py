@@ -1,7 +1,5 @@
 """Tests of the Redis frontend on a node whose disk is full."""
 
-from __future__ import annotations
-
 from ..harness.daemons import Daemons
 from ..harness.full_disk import small_disk
 from .resp import RespClient

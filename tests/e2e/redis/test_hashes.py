@@ -1,7 +1,5 @@
 """Tests of hash commands against Redis, and of concurrent changes to hashes and sets on two nodes."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from random import Random
 

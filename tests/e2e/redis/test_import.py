@@ -1,7 +1,5 @@
 """Tests of `kv import redis://...`, from a real Redis server to the Redis port of a real daemon."""
 
-from __future__ import annotations
-
 import json
 import subprocess
 import sys

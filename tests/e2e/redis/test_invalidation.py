@@ -1,7 +1,5 @@
 """Tests of change notifications for Redis clients: CLIENT TRACKING and keyspace events."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -3,8 +3,6 @@
 The node must keep sending to the other member meanwhile, so that it is not suspected.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import ExitStack, suppress
 

@@ -1,7 +1,5 @@
 """Tests of the cluster-wide locks that `--redis-locks` enables."""
 
-from __future__ import annotations
-
 import json
 from contextlib import closing
 from http.client import HTTPConnection

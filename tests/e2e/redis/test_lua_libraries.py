@@ -4,8 +4,6 @@ To check the recorded replies against such a server, put its redis-server first 
 `python -m tests.e2e.redis.test_lua_libraries`. It prints the replies that differ.
 """
 
-from __future__ import annotations
-
 import tempfile
 from pathlib import Path
 

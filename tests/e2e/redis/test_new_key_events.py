@@ -1,7 +1,5 @@
 """The keyspace notification `new`."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from ..harness.daemons import daemons_in

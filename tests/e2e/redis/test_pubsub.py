@@ -1,7 +1,5 @@
 """Tests of PUBLISH and SUBSCRIBE, compared with Redis and across several nodes."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

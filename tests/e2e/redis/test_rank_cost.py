@@ -1,7 +1,5 @@
 """The cost of ZRANK must not grow with the size of its sorted set."""
 
-from __future__ import annotations
-
 from ...bench.collection_costs import RATIO_MAX, compare
 from ..harness.daemons import Daemons
 from .resp import RespClient

@@ -1,7 +1,5 @@
 """Scripts, transactions and commands that exceed their time are stopped and leave nothing behind."""
 
-from __future__ import annotations
-
 import pytest
 
 from peernode.limits import REQUEST_CPU_S_MAX, REQUEST_SLOWDOWN_MAX

@@ -1,7 +1,5 @@
 """A node computes the same scores as a real Redis, also with infinities, overflows and rounding errors."""
 
-from __future__ import annotations
-
 import re
 from itertools import permutations, product
 

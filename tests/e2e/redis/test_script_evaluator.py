@@ -1,7 +1,5 @@
 """The daemon's evaluator saves round trips to the Lua worker, and changes nothing else."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests of resource limits and sandboxing for Lua scripts. test_differential.py covers ordinary scripts."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest
@@ -10,11 +8,9 @@ from peernode.system.daemon_registry import process_started
 
 from ...waiting import wait_until
 from ..harness.daemons import Daemons
-from ..harness.patched_daemon import patched
-from .lock_scripts import RELEASE
 from .resp import RespClient
 from .script_errors import KILLED
-from .servers import NO_LUPA, free_port
+from .servers import free_port
 
 pytestmark = pytest.mark.fast
 
@@ -91,30 +87,3 @@ def test_client_reply_skip_applies_to_a_delayed_reply(redis: RespClient) -> None
     """CLIENT REPLY SKIP also drops a delayed reply, which would be mistaken for the reply to the next request."""
     redis.sock.sendall(b"CLIENT REPLY SKIP\r\nWAIT 1 10\r\n")
     assert redis("PING") == b"+PONG\r\n"
-
-
-def test_without_lupa_the_scripts_of_lock_packages_run(daemons: Daemons) -> None:
-    """The scripts of lock libraries run without Lua, as in 0.1.0: on plain keys and locks, by EVAL and EVALSHA."""
-    port = free_port()
-    daemons("a").start("--redis", str(port), "--redis-locks", "lock:*", prefix=patched(NO_LUPA))
-    with RespClient(port) as redis:
-        name = redis("SCRIPT", "LOAD", RELEASE).split(b"\r\n")[1]
-        for key in ("plain", "lock:a"):
-            assert redis("SET", key, "mine", "NX", "PX", 60_000) == b"+OK\r\n"
-            assert redis("EVAL", RELEASE, 1, key, "other") == b":0\r\n"
-            assert redis("EVALSHA", name, 1, key, "mine") == b":1\r\n"
-            assert redis("EXISTS", key) == b":0\r\n"
-
-
-@pytest.mark.long
-def test_missing_lupa_is_reported_with_install_instructions(daemons: Daemons) -> None:
-    """A node without lupa logs this at startup and replies to scripts with install instructions.
-
-    Other commands still work.
-    """
-    port = free_port()
-    node = daemons("a").start("--redis", str(port), prefix=patched(NO_LUPA))
-    with RespClient(port) as redis:
-        assert redis("EVAL", "return 1", 0).endswith(b" -m pip install lupa\r\n")
-        assert redis("SET", "k", "v") == b"+OK\r\n"
-    assert "redis.no_scripts" in node.log.read_text()

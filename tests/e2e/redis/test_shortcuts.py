@@ -1,7 +1,5 @@
 """Tests that the shortcuts for counters and collections change no reply on the Redis port."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import closing
 

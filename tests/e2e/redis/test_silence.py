@@ -1,7 +1,5 @@
 """Tests that the check in silence.py detects a busy daemon that sends no keepalives."""
 
-from __future__ import annotations
-
 from contextlib import nullcontext
 
 import pytest

@@ -1,7 +1,5 @@
 """Writes that share a batch behave like writes that are sent one by one, on every frontend."""
 
-from __future__ import annotations
-
 import json
 from collections import defaultdict
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Edits the database of a stopped daemon."""
 
-from __future__ import annotations
-
 import sqlite3
 from contextlib import closing
 from pathlib import Path

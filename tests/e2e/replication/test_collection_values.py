@@ -1,7 +1,5 @@
 """Collections that are stored as rows, as the socket, HTTP and the command line show them."""
 
-from __future__ import annotations
-
 import json
 from email.utils import formatdate
 from typing import NamedTuple

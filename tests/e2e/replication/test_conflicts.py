@@ -1,7 +1,5 @@
 """Conflicts between real daemons, mainly in first-write-wins (`fww`) and multi-value (`manual`) keyspaces."""
 
-from __future__ import annotations
-
 import json
 import shutil
 import sqlite3

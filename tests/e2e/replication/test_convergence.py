@@ -3,8 +3,6 @@
 tests/sim/daemon/test_three_daemons.py checks in virtual time how soon they converge.
 """
 
-from __future__ import annotations
-
 import random
 from typing import Any
 

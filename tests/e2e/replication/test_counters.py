@@ -1,7 +1,5 @@
 """Replicated counters: the sum includes every increment, across partitions and restarts."""
 
-from __future__ import annotations
-
 import shutil
 import sqlite3
 from collections.abc import Iterator

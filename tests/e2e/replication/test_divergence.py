@@ -1,7 +1,5 @@
 """When a node's database is altered externally, the divergence is detected and the replicas converge."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from random import Random
 

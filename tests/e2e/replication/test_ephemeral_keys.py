@@ -1,7 +1,5 @@
 """Keys that live as long as the node, or the connection, that wrote them."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Event delivery between real daemons: to every node, around broken links, and to every kind of client."""
 
-from __future__ import annotations
-
 import json
 import logging
 import subprocess

@@ -1,7 +1,5 @@
 """Requests to a restarted node that has not yet caught up on the writes that it missed."""
 
-from __future__ import annotations
-
 import shutil
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress

@@ -1,7 +1,5 @@
 """Keyspace definitions replicate between three real daemons: a, b, and c, which runs with --no-voter."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterator
 from typing import Any

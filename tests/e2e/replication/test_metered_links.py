@@ -1,7 +1,5 @@
 """Compression and confirmations between a hub and a metered member."""
 
-from __future__ import annotations
-
 import re
 import signal
 

@@ -1,7 +1,5 @@
 """The order of writes and deletes on real daemons that return from a partition after tombstones were purged."""
 
-from __future__ import annotations
-
 from ...soak.store_growth import tombstone_gc_prefix
 from ...waiting import wait_until
 from ..harness.clusters import value

@@ -1,7 +1,5 @@
 """Real daemons that fill a new node or a shard replica from a snapshot. The blocks and the threshold are small."""
 
-from __future__ import annotations
-
 import socket
 import sqlite3
 from collections.abc import Iterator

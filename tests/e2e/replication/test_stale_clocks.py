@@ -1,7 +1,5 @@
 """Clocks that lose time change no data: after a power cut, after a pause, and when a time service corrects them."""
 
-from __future__ import annotations
-
 import os
 import re
 import signal

@@ -1,7 +1,5 @@
 """No clock changes a value, and a TTL keeps its length when cluster time steps, on real daemons."""
 
-from __future__ import annotations
-
 import shutil
 import time
 from pathlib import Path

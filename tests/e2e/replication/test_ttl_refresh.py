@@ -1,7 +1,5 @@
 """TTL refreshes (`touch`) between real daemons."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 import pytest

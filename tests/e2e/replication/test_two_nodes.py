@@ -1,7 +1,5 @@
 """Basic replication between two real daemons, and its survival of signals, crashes and node loss."""
 
-from __future__ import annotations
-
 import json
 import os
 import shutil

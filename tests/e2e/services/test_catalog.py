@@ -1,7 +1,5 @@
 """Tests of the catalog, through the clients, the CLI, HTTP and a real Prometheus."""
 
-from __future__ import annotations
-
 import json
 import os
 import subprocess

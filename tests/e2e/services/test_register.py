@@ -1,7 +1,5 @@
 """Tests of `register` with health checks and draining, as real processes."""
 
-from __future__ import annotations
-
 import signal
 import socket
 import subprocess

@@ -1,7 +1,5 @@
 """Fixtures for sharded keyspaces on real daemons."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import closing
 

@@ -1,7 +1,5 @@
 """Raises the deadlines of a daemon, so that an overloaded machine does not look like a partition."""
 
-from __future__ import annotations
-
 from ..harness.patched_daemon import patched
 
 LONG_DEADLINES = """

@@ -1,7 +1,5 @@
 """A cluster of real daemons for tests of sharded keyspaces."""
 
-from __future__ import annotations
-
 from itertools import count
 
 from peernode.client import Client

@@ -1,7 +1,5 @@
 """Fills a node with keys, and corrupts its database."""
 
-from __future__ import annotations
-
 import sqlite3
 from contextlib import closing
 

@@ -1,7 +1,5 @@
 """Forms a cluster, and removes the store of a member."""
 
-from __future__ import annotations
-
 from ...waiting import wait_until
 from ..harness.daemons import Daemon, Daemons
 

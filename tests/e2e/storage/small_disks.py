@@ -1,7 +1,5 @@
 """Starts daemons on small disks, and fills those."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack

@@ -1,7 +1,5 @@
 """Reads, damages and replays the files of a store."""
 
-from __future__ import annotations
-
 import sqlite3
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Backing up a cluster and restoring it into the same or another cluster, without overwriting newer values."""
 
-from __future__ import annotations
-
 import json
 import os
 import subprocess

@@ -1,7 +1,5 @@
 """Single-bit corruption that row checksums do not cover: in an index, a page header, the journal or the WAL."""
 
-from __future__ import annotations
-
 import json
 from contextlib import suppress
 from pathlib import Path

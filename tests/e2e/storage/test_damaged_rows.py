@@ -1,7 +1,5 @@
 """Damage to one member's rows costs no intact copy, on real daemons."""
 
-from __future__ import annotations
-
 from contextlib import suppress
 
 import pytest

@@ -1,7 +1,5 @@
 """Durability of acknowledged writes on real daemons: system call order, full disks and corrupt rows."""
 
-from __future__ import annotations
-
 import json
 import os
 import re

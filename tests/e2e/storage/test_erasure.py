@@ -1,7 +1,5 @@
 """The bytes of a deleted, overwritten or expired value leave the data directory of a running daemon."""
 
-from __future__ import annotations
-
 from contextlib import suppress
 
 import pytest

@@ -1,7 +1,5 @@
 """Expired values are removed from disk and no longer replicated."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from ...waiting import wait_until

@@ -1,7 +1,5 @@
 """A node keeps running, starts and serves reads on real file systems that have neither free blocks nor inodes."""
 
-from __future__ import annotations
-
 import os
 import re
 import resource

@@ -1,7 +1,5 @@
 """Tombstone garbage collection on real daemons with a retention of seconds, and nodes that return after longer."""
 
-from __future__ import annotations
-
 import json
 import os
 import signal

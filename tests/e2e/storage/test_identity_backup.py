@@ -1,7 +1,5 @@
 """`backup --identity` and `restore --identity` replace the only hub, and its clients need no new ticket."""
 
-from __future__ import annotations
-
 import gzip
 import json
 import shutil

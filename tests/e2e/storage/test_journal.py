@@ -1,7 +1,5 @@
 """Real daemons whose latest commits are only in the journal, under kills, full disks and corruption."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """A daemon that has lost its database and cannot reach any member that still has the cluster's data."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

@@ -1,7 +1,5 @@
 """A node whose disk is full can still delete and give its data away, and a move does not fill its target."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """No committed write is lost when data directories are restored from copies or moved."""
 
-from __future__ import annotations
-
 import shutil
 import subprocess
 from collections.abc import Callable, Iterator

@@ -1,7 +1,5 @@
 """A daemon knows its digests and counts as soon as it has started, and still finds rows that the disk has lost."""
 
-from __future__ import annotations
-
 from ...waiting import wait_until
 from ..harness.daemons import Daemons
 from ..harness.patched_daemon import patched

@@ -1,7 +1,5 @@
 """A file system that reports no size is not a full one."""
 
-from __future__ import annotations
-
 import os
 import sqlite3
 import subprocess

@@ -1,7 +1,5 @@
 """Real daemons purge the tombstones of keyspaces with voters and of shards, and delete idle locks."""
 
-from __future__ import annotations
-
 import pytest
 
 from ...soak.store_growth import tombstone_gc_prefix

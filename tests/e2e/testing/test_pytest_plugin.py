@@ -1,7 +1,5 @@
 """Tests that run pytest on an application's tests, in a process of its own and without any privilege."""
 
-from __future__ import annotations
-
 import os
 import signal
 import subprocess

@@ -1,7 +1,5 @@
 """Tests of `TemporaryCluster` in the test's own process. They share one keeper, as the fixtures do."""
 
-from __future__ import annotations
-
 import os
 import re
 import signal

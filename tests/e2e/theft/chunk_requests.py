@@ -1,7 +1,5 @@
 """Asks a member for a chunk, as a stolen leaf would."""
 
-from __future__ import annotations
-
 import msgspec
 
 from peernode.features.leaves.blob_channel import Answer, Ask, Message

@@ -1,7 +1,5 @@
 """Two members with data of every type, and the directory of a leaf that was stolen from them."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import ExitStack, suppress
 from pathlib import Path

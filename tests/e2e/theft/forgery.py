@@ -1,7 +1,5 @@
 """Builds the rows of every data type, and random ones whose fields disagree or lie at their limits."""
 
-from __future__ import annotations
-
 from random import Random
 
 from msgspec.structs import replace

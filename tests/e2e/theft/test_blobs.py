@@ -1,7 +1,5 @@
 """A thief who knows the hash of another site's blob can neither read it nor name it."""
 
-from __future__ import annotations
-
 from contextlib import suppress
 
 import pytest

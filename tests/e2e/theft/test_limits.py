@@ -1,7 +1,5 @@
 """An upload meets the limits of a client's write, and pays for the work that it causes."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from pathlib import Path
 

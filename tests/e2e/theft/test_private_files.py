@@ -1,7 +1,5 @@
 """A thief with the leaf of one subdirectory learns nothing of the other files in the same keyspace."""
 
-from __future__ import annotations
-
 import shutil
 from pathlib import Path
 from random import Random

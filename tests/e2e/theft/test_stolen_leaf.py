@@ -1,7 +1,5 @@
 """A thief with a leaf's directory can use its grants on keys and nothing else, until its user is removed."""
 
-from __future__ import annotations
-
 import os
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress

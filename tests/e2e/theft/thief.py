@@ -1,7 +1,5 @@
 """A client of the leaf link that follows no rules, and uses the certificate in a leaf's data directory."""
 
-from __future__ import annotations
-
 import socket
 import ssl
 from collections import deque

@@ -1,7 +1,5 @@
 """Real daemons count a lease from its last renewal, and grant free locks whatever their clocks show."""
 
-from __future__ import annotations
-
 import time
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """The command of `peernode lock` has ended before the next holder's begins, whatever stops the renewals."""
 
-from __future__ import annotations
-
 import os
 import signal
 import subprocess

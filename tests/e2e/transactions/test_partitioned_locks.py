@@ -1,7 +1,5 @@
 """Recovery after both sides of a partition have created the `locks` keyspace and granted the same lock."""
 
-from __future__ import annotations
-
 import pytest
 
 from peernode.client import Client, Conflict

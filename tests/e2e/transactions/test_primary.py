@@ -1,7 +1,5 @@
 """A `primary` keyspace on three real nodes: one orders the writes, and all serve reads with a staleness bound."""
 
-from __future__ import annotations
-
 import time
 from collections import Counter
 from collections.abc import Iterator

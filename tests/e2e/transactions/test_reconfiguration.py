@@ -1,7 +1,5 @@
 """Voter reconfiguration on real daemons: replacing a dead voter, a wiped one, all voters, or a lost majority."""
 
-from __future__ import annotations
-
 import shutil
 from collections.abc import Iterator
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Transactions and locks on three real voters, through the CLI, the blocking client and the async client."""
 
-from __future__ import annotations
-
 import json
 import os
 import signal

@@ -1,7 +1,5 @@
 """Coordinated writes on three real voters while coordinators die, links break and voters are killed."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from pathlib import Path
 

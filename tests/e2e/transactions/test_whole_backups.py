@@ -1,7 +1,5 @@
 """Backups and exports hold whole transactions, while three daemons coordinate transfers between two keyspaces."""
 
-from __future__ import annotations
-
 import json
 import threading
 import time

@@ -1,14 +1,11 @@
 """What the events of events.py do to machines, clocks, disks and tills."""
 
-from __future__ import annotations
-
 import os
 import signal
 import subprocess
 from collections.abc import Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
 from pathlib import Path
-from typing import TypeVar
 
 from ...waiting import DEADLINE_S
 from .checks import (
@@ -21,13 +18,11 @@ from .checks import (
 from .installation import Member
 from .machines import Machine, Service
 
-T = TypeVar("T")
-
 MOMENT_S = 8
 """Stands for an absence of a minute. It outlasts a lease and the detection of a death, but no alert's threshold."""
 
 
-def shuffled(year: Year, items: Sequence[T]) -> list[T]:
+def shuffled[T](year: Year, items: Sequence[T]) -> list[T]:
     return year.random.sample(items, len(items))
 
 

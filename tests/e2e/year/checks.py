@@ -3,8 +3,6 @@
 The checks of data compare with what the clients were told, and never with the state of another node.
 """
 
-from __future__ import annotations
-
 import json
 import sqlite3
 import time

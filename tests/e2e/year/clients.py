@@ -1,7 +1,5 @@
 """The users of the installation, and a record of all that they were told."""
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import closing, contextmanager, suppress
@@ -9,7 +7,6 @@ from functools import partial
 from http.client import HTTPConnection, HTTPException
 from itertools import count
 from random import Random
-from typing import TypeVar
 
 from peernode.client import PeernodeError
 
@@ -17,8 +14,6 @@ from ...waiting import wait_until
 from .installation import Installation, Member, repeating
 from .machines import Machine
 from .till import SALE
-
-MachineT = TypeVar("MachineT", bound=Machine)
 
 PATIENCE_S = 180
 """How long anything may take to recover. A leaf can need 40 s to redial, and a minute to report."""
@@ -144,7 +139,7 @@ class Clients:
             shop.till.work()
 
 
-def switched_on(machines: Iterable[MachineT]) -> list[MachineT]:
+def switched_on[MachineT: Machine](machines: Iterable[MachineT]) -> list[MachineT]:
     return [machine for machine in machines if machine.is_on]
 
 

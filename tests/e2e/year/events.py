@@ -3,8 +3,6 @@
 An event is a function of the year. Where it calls `check_business`, its condition still lasts, and work must go on.
 """
 
-from __future__ import annotations
-
 import json
 import socket
 import time

@@ -1,7 +1,5 @@
 """The clocks, the disk and the link of one machine, as its processes see them. The real machine is not changed."""
 
-from __future__ import annotations
-
 import ctypes
 import mmap
 import time

@@ -3,8 +3,6 @@
 Each member runs the web shop, and the Django site under failover. Two of them are also the servers of the shops.
 """
 
-from __future__ import annotations
-
 import re
 import shlex
 import shutil
@@ -17,7 +15,6 @@ from contextlib import contextmanager
 from itertools import count
 from pathlib import Path
 from random import Random
-from typing import TypeVar
 
 from ...waiting import wait_until
 from ..claims.testbed import await_none
@@ -26,8 +23,6 @@ from ..nat.shops.chain import PAGE, Recipe
 from ..redis.servers import free_port
 from .machines import Machine, Service
 from .till import OWN_FUNCTIONS, SALE, SCHEMA, Till
-
-MachineT = TypeVar("MachineT", bound=Machine)
 
 PROBLEMS_S, AWAY_S = 70, 110
 """The alert's thresholds, in place of the recipe's. A busy leaf may report its progress only once a minute."""
@@ -130,7 +125,7 @@ class Installation:
     def new_name(self, prefix: str) -> str:
         return f"{prefix}{next(self._numbers)}"
 
-    def new_machine(self, kind: type[MachineT], prefix: str) -> MachineT:
+    def new_machine[MachineT: Machine](self, kind: type[MachineT], prefix: str) -> MachineT:
         machine = kind(self.directory, self.new_name(prefix), self._mutation)
         machine.hardware.wall_ahead_s = self.true_ahead_s
         self.ever.append(machine)

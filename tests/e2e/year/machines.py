@@ -3,8 +3,6 @@
 A power cut kills the processes, but loses no unsynced write, and their connections are reset.
 """
 
-from __future__ import annotations
-
 import os
 import re
 import shlex

@@ -7,8 +7,6 @@ CI runs five events. These commands run a whole year, another one, and one kind 
     bin/test 'tests/e2e/year/test_year.py::test_event_alone[0-machine_sleeps]'
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Iterator
 from contextlib import contextmanager

@@ -1,7 +1,5 @@
 """A shop's till, which uses SQLite as frameworks do. As a program, it runs each line of its input on a file."""
 
-from __future__ import annotations
-
 import json
 import sqlite3
 import subprocess

@@ -8,8 +8,6 @@
 The recording is made where frontends enter the core: at its inputs and queries, the blobs and the TTL cache.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager

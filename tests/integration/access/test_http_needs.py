@@ -1,7 +1,5 @@
 """Runs every HTTP route against a recording daemon, and compares what it touches with what it needs."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import NamedTuple
 

@@ -1,7 +1,5 @@
 """Every Redis command declares its needs, and touches nothing beyond them."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping
 
 import pytest

@@ -1,7 +1,5 @@
 """Every socket method touches only what its declared needs say, and a restricted user learns nothing else."""
 
-from __future__ import annotations
-
 import json
 from base64 import b64encode, urlsafe_b64decode, urlsafe_b64encode
 from collections.abc import Iterator

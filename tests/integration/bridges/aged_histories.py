@@ -1,7 +1,5 @@
 """Lets the history of a copy age, and checks its old states."""
 
-from __future__ import annotations
-
 import tempfile
 from contextlib import closing, contextmanager
 from pathlib import Path

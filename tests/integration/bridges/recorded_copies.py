@@ -1,7 +1,5 @@
 """A copy of a database that records its history."""
 
-from __future__ import annotations
-
 import os
 import sqlite3
 from contextlib import closing, contextmanager

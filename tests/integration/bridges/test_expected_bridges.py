@@ -1,7 +1,5 @@
 """Which stopped bridges a node still expects when several have used one path."""
 
-from __future__ import annotations
-
 from peernode.api.subscriptions import NotificationSink
 from peernode.features.expected_bridges import BridgeConnection, BridgeIdentity, ExpectedBridges
 

@@ -1,7 +1,5 @@
 """What a history promises with a short age, and for states whose arrival it has not recorded."""
 
-from __future__ import annotations
-
 from contextlib import nullcontext
 from types import SimpleNamespace
 

@@ -1,7 +1,5 @@
 """Tests of when the expiries of a failover writer's lease count as a problem."""
 
-from __future__ import annotations
-
 import time
 from collections import deque
 from types import SimpleNamespace

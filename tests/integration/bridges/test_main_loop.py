@@ -12,7 +12,7 @@ from ...waiting import DEADLINE_S
 def test_a_timeout_that_expires_at_once_does_not_block(monkeypatch):
     """`Bridge.wait` returns even if its timeout is less than a microsecond.
 
-    A path can be due that soon. On CPython 3.11, `SimpleQueue.get` then blocks until the next item arrives.
+    A path can be due that soon.
     """
     monkeypatch.setattr("peernode.bridges.main_loop.TERMINATION_SIGNALS", ())
     node = SimpleNamespace(status=lambda: {"name": "a", "cluster_id": "c"}, call=lambda *_, **__: {})

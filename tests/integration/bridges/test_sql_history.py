@@ -1,7 +1,5 @@
 """A model test of the history of `sql keep`, on real SQLite files, with a virtual clock and simulated power cuts."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import sqlite3

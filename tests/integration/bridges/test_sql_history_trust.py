@@ -1,7 +1,5 @@
 """The history of `sql keep` outlasts large changes, notices a false clock, and yields its space in time."""
 
-from __future__ import annotations
-
 import os
 from random import Random
 

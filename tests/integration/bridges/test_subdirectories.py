@@ -1,7 +1,5 @@
 """The names, checksums and reports of directories that receive one subdirectory."""
 
-from __future__ import annotations
-
 import json
 import os
 from contextlib import closing

@@ -3,8 +3,6 @@
 A `{placeholder}` is filled in for each call by the method of `Placeholders` with that name.
 """
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Iterator, Mapping
 from contextlib import suppress

@@ -3,8 +3,6 @@
 This suits cases that only vary an input. Signals, terminals, pipes and imports need a process: see tests/e2e/cli.
 """
 
-from __future__ import annotations
-
 import io
 import os
 import subprocess

@@ -1,7 +1,5 @@
 """Commands and options that new users guess either work as aliases or fail with a suggestion."""
 
-from __future__ import annotations
-
 import json
 
 import click

@@ -1,7 +1,5 @@
 """Checks the output and exit code of every command, for each output format and outcome."""
 
-from __future__ import annotations
-
 import io
 import json
 import re

@@ -1,7 +1,5 @@
 """Tests of the compression of a backup, which takes most of its CPU time."""
 
-from __future__ import annotations
-
 import gzip
 
 from peernode.cli.formats.backup_file import open_target

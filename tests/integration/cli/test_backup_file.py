@@ -1,7 +1,5 @@
 """Tests of the backup file format, including the detection of truncation and corruption."""
 
-from __future__ import annotations
-
 import io
 import signal
 import subprocess

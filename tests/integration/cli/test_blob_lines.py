@@ -1,7 +1,5 @@
 """The formats in which clients name blobs and save them to files."""
 
-from __future__ import annotations
-
 from io import BytesIO
 
 import pytest

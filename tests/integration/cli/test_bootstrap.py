@@ -1,7 +1,5 @@
 """Tests of how the `bin/peernode` launcher creates and reuses a checkout's virtual environment."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import socket
@@ -28,14 +26,14 @@ def test_a_moved_checkout_runs_its_own_source(tmp_path: Path) -> None:
     The old path would refer to other code after a copy, and to nothing after a move.
     """
     root = tmp_path / "a checkout"
-    packages, python = root / ".venv/lib/python3.11/site-packages", root / ".venv/bin/python"
+    packages, python = root / ".venv/lib/python3.15/site-packages", root / ".venv/bin/python"
     packages.mkdir(parents=True)
     python.parent.mkdir()
     shutil.copytree(BIN, root / "bin")
     shutil.copy(BIN / "requirements.txt", root / ".venv/.requirements.txt")
     (packages / "peernode-source.pth").write_text("/old/place\n")
     python.write_text(
-        '#!/bin/sh\ncat "$(dirname "$0")"/../lib/python3.11/site-packages/peernode-source.pth\n'
+        '#!/bin/sh\ncat "$(dirname "$0")"/../lib/python3.15/site-packages/peernode-source.pth\n'
     )
     python.chmod(0o755)
 

@@ -1,7 +1,5 @@
 """Tests of command-line conventions: help, exit codes, daemon selection and the output of the cluster commands."""
 
-from __future__ import annotations
-
 import json
 import re
 from collections.abc import Iterator

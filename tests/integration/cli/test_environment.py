@@ -1,7 +1,5 @@
 """Tests of the environment variables of `peernode run`."""
 
-from __future__ import annotations
-
 import os
 import shlex
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Tests of user input against a real daemon: Unicode forms, pasted text, foreign exports and keyspaces."""
 
-from __future__ import annotations
-
 import json
 import subprocess
 import sys

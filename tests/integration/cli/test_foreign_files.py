@@ -1,7 +1,5 @@
 """Tests of `kv import` with files exported by other tools, or saved by editors and spreadsheets."""
 
-from __future__ import annotations
-
 import gzip
 import io
 import json

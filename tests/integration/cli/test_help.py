@@ -1,7 +1,5 @@
 """The help describes every command and option, including defaults and environment variables."""
 
-from __future__ import annotations
-
 import json
 
 import click

@@ -1,7 +1,5 @@
 """Tests of bulk operations: directories and JSON lines are imported on one daemon and exported from another."""
 
-from __future__ import annotations
-
 import json
 import os
 import socket

@@ -1,7 +1,5 @@
 """Tests of the components of `kv import` and `kv export`: JSON Lines, directories and batch retries."""
 
-from __future__ import annotations
-
 import io
 import os
 from pathlib import Path

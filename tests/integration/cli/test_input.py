@@ -1,7 +1,5 @@
 """Untidy typed or pasted input is either parsed like its canonical form or rejected."""
 
-from __future__ import annotations
-
 import pytest
 
 from peernode.cli import argument_parsers

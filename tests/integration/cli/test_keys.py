@@ -1,7 +1,5 @@
 """Tests of `set`, `get`, `del` and `ls`: output formats, conditions, paging and TTLs."""
 
-from __future__ import annotations
-
 import time
 from base64 import b64encode
 from collections.abc import Iterator

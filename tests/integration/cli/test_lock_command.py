@@ -1,7 +1,5 @@
 """Tests of `peernode lock NAME -- CMD` with an unresponsive daemon, and of how CMD is terminated."""
 
-from __future__ import annotations
-
 import os
 import signal
 import subprocess

@@ -1,7 +1,5 @@
 """Tests that `--node` selects the right daemon from any position on the command line."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 import pytest

@@ -1,7 +1,5 @@
 """An option has the same effect in every position on the command line. All commands are checked."""
 
-from __future__ import annotations
-
 import json
 from itertools import combinations
 from typing import Any, NamedTuple

@@ -1,7 +1,5 @@
 """Tests of terminal output: escaping, truncation and column alignment."""
 
-from __future__ import annotations
-
 import io
 import json
 from pathlib import Path

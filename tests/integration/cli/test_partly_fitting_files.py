@@ -1,7 +1,5 @@
 """`kv import` and `restore` read a file as its author meant it, or name what does not fit and fail."""
 
-from __future__ import annotations
-
 import io
 import json
 import tracemalloc

@@ -1,7 +1,5 @@
 """How `peernode reply` runs and ends a command, and how `peernode request` reads a file."""
 
-from __future__ import annotations
-
 import codecs
 import os
 import signal

@@ -1,7 +1,5 @@
 """Clients, directory trees and comparisons for the tests of import and export."""
 
-from __future__ import annotations
-
 import json
 import os
 from collections.abc import Iterator

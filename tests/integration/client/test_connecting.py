@@ -1,7 +1,5 @@
 """Tests of connecting to a daemon that is too busy to accept, and of reconnecting after a restart."""
 
-from __future__ import annotations
-
 import socket
 import tracemalloc
 from collections.abc import Iterator

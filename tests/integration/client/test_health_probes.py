@@ -1,7 +1,5 @@
 """A probe passes only if the service itself has sent a whole response."""
 
-from __future__ import annotations
-
 import socket
 import ssl
 import threading

@@ -1,7 +1,5 @@
 """Tests of the client library's circuit breaker, load balancers and health checks."""
 
-from __future__ import annotations
-
 import inspect
 import socket
 import subprocess

@@ -1,7 +1,5 @@
 """A Lua script whose results depend on the size of integers."""
 
-from __future__ import annotations
-
 INTEGER_TERMS = (
     "string.format('%d', 1798281600000)",
     "('%s:%d%%:%5.1f:%i'):format('%d', -1798281600000, 0.25, 7)",

@@ -1,7 +1,5 @@
 """Starts a node in a data directory."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from contextlib import closing
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Tests of which address a node advertises to its peers, and of dual-stack listening."""
 
-from __future__ import annotations
-
 import socket
 from ipaddress import ip_interface
 

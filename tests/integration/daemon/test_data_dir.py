@@ -1,7 +1,5 @@
 """Tests of how the daemon detects that its data directory was copied or restored."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import subprocess

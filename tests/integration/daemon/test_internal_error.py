@@ -1,7 +1,5 @@
 """An unexpected exception in the protocol core stops the daemon without persisting partial state."""
 
-from __future__ import annotations
-
 import pytest
 
 from peernode import PeernodeError

@@ -1,7 +1,5 @@
 """Tests of the daemon's log under rate limiting, and when its output is blocked or full."""
 
-from __future__ import annotations
-
 import os
 from io import StringIO
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Tests of the default memory target, and of the sizes that follow from a target."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Behaviour on machines unlike this one, whose differences are imitated. tests/platforms/ has real ARM programs."""
 
-from __future__ import annotations
-
 import errno
 import os
 import socket

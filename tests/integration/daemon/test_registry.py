@@ -1,7 +1,5 @@
 """Tests of the registry through which clients find the daemons running on this machine."""
 
-from __future__ import annotations
-
 import os
 import socket
 import subprocess

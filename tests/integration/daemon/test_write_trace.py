@@ -1,7 +1,5 @@
 """Tests of the write history behind `peernode trace` when it exceeds its memory limit."""
 
-from __future__ import annotations
-
 import pytest
 
 from peernode.protocol.core.effects import Stage

@@ -1,7 +1,5 @@
 """An API object without a running node."""
 
-from __future__ import annotations
-
 from contextlib import nullcontext
 from types import SimpleNamespace
 from typing import Any

@@ -1,7 +1,5 @@
 """A low-level client of the local socket that sends arbitrary bytes and decodes MessagePack messages."""
 
-from __future__ import annotations
-
 import socket
 from pathlib import Path
 from typing import Any
@@ -32,7 +30,7 @@ class RawClient:
         """Send bytes, ignoring a disconnect so that the daemon's final error can still be read."""
         try:
             self.sock.sendall(raw)
-        except (BrokenPipeError, ConnectionResetError):
+        except BrokenPipeError, ConnectionResetError:
             pass
 
     def ask(self, method: str, params: object = None, number: int = 1) -> list[Any]:

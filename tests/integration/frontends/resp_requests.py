@@ -6,8 +6,6 @@ Valid requests must be parsed correctly however they are split into chunks. Othe
 The parser must never buffer more than its limits allow.
 """
 
-from __future__ import annotations
-
 import argparse
 import sys
 from random import Random

@@ -1,7 +1,5 @@
 """Tests of `kv.mput` and `kv.mget` on a real daemon: validation and paging."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 import pytest

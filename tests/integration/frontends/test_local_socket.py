@@ -1,7 +1,5 @@
 """Tests of a real daemon's local socket: validation, errors, back-pressure and client isolation."""
 
-from __future__ import annotations
-
 import random
 import signal
 import socket

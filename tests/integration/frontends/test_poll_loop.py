@@ -1,7 +1,5 @@
 """The end of a poll loop."""
 
-from __future__ import annotations
-
 import socket
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Tests of when a poll loop serves consecutive reads without returning to trio's scheduler."""
 
-from __future__ import annotations
-
 import socket
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack

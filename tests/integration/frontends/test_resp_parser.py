@@ -1,7 +1,5 @@
 """Tests of the Redis request parser and of glob patterns, without a daemon."""
 
-from __future__ import annotations
-
 import tracemalloc
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests of the local socket's components and of API helpers, without a daemon."""
 
-from __future__ import annotations
-
 import io
 import select
 import socket

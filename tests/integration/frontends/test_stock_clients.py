@@ -4,8 +4,6 @@ The bytes come from pynvim 0.6, aio-msgpack-rpc 0.2, msgpack-rpc-python 0.4 and 
 encodings that the specification allows.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 import msgpack

@@ -1,7 +1,5 @@
 """Tests reads with a session token that a real daemon may serve from its response cache."""
 
-from __future__ import annotations
-
 from base64 import urlsafe_b64decode, urlsafe_b64encode
 from collections.abc import Iterator
 

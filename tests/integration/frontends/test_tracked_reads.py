@@ -1,7 +1,5 @@
 """Tests of near cache invalidation: the order of the daemon's messages, and how a client applies them."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import msgpack

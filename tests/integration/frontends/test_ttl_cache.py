@@ -1,7 +1,5 @@
 """Tests of the node-local TTL cache with a manual clock: limits, eviction order, expiry and counters."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 
 import pytest

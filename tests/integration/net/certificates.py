@@ -1,7 +1,5 @@
 """Issues certificates for the tests of TLS on the Redis and HTTP ports."""
 
-from __future__ import annotations
-
 import ssl
 from datetime import UTC, datetime, timedelta
 from ipaddress import ip_address

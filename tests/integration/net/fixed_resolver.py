@@ -1,7 +1,5 @@
 """A resolver with fixed answers."""
 
-from __future__ import annotations
-
 import socket
 
 import trio

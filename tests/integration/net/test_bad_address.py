@@ -1,7 +1,5 @@
 """A malformed address from a member, a ticket or a user causes at most a failed dial."""
 
-from __future__ import annotations
-
 import pytest
 import trio
 

@@ -1,7 +1,5 @@
 """Tests of how dial outcomes are classified on real sockets. Failure detection depends on them."""
 
-from __future__ import annotations
-
 import socket
 from collections.abc import Iterator
 from contextlib import contextmanager

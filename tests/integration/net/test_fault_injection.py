@@ -1,7 +1,5 @@
 """Tests of network fault injection on real sockets: cuts, packet loss, delay, and the fault file."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import select

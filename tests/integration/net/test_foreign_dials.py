@@ -1,7 +1,5 @@
 """Tests of when aborted handshakes count as evidence of another cluster."""
 
-from __future__ import annotations
-
 import io
 
 import pytest

@@ -1,7 +1,5 @@
 """A node joins only through a member that holds its ticket, not through one that was revoked earlier."""
 
-from __future__ import annotations
-
 from contextlib import suppress
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Tests of the leaf link's frames, bounds and pings, over real TLS on a socket pair."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager

@@ -1,7 +1,5 @@
 """Compression and parts of frames on a link: what they save, what they keep apart, and their bounds."""
 
-from __future__ import annotations
-
 import zlib
 from random import Random
 

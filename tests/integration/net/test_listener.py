@@ -1,7 +1,5 @@
 """Tests of the peer listener on a network path that drops large packets (an MTU black hole)."""
 
-from __future__ import annotations
-
 import array
 import io
 import socket

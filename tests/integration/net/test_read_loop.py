@@ -1,7 +1,5 @@
 """Tests of `ReadLoop`, which reads many sockets in one task: batching and error isolation."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import AsyncIterator
 from contextlib import AbstractContextManager, nullcontext

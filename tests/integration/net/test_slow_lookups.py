@@ -1,7 +1,5 @@
 """A slow name server delays a dial, but does not make it fail."""
 
-from __future__ import annotations
-
 import socket
 
 import pytest

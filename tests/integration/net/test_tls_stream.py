@@ -1,7 +1,5 @@
 """Tests of TLS streams and peer links on real sockets: data arrives intact and in order at slow readers."""
 
-from __future__ import annotations
-
 import socket
 import struct
 import subprocess

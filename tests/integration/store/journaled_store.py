@@ -1,7 +1,5 @@
 """A real store with its journal, and with a clock and a SQLite thread that tests control."""
 
-from __future__ import annotations
-
 from peernode.memory_budget import FULL_BUDGET
 from peernode.protocol.core.effects import Stage
 from peernode.store.changes import Changes

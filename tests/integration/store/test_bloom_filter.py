@@ -1,7 +1,5 @@
 """The store's Bloom filter never reports a key as absent that SQLite would find."""
 
-from __future__ import annotations
-
 from contextlib import closing
 from pathlib import Path
 from random import Random

@@ -1,7 +1,5 @@
 """When the store fails in a way that leaves its state unknown, nothing is acknowledged any more."""
 
-from __future__ import annotations
-
 import re
 import shutil
 import sqlite3

@@ -1,7 +1,5 @@
 """Tests of the files that store chunks."""
 
-from __future__ import annotations
-
 import errno
 import os
 

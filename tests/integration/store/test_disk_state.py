@@ -1,7 +1,5 @@
 """The answers of the disk's state after failed and successful commits, on a file system with given free space."""
 
-from __future__ import annotations
-
 import pytest
 
 from peernode.limits import DISK_ALERT_S, DISK_STUCK_S

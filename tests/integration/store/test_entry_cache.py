@@ -1,7 +1,5 @@
 """The entry cache in front of SQLite never returns a superseded entry, and respects its byte limit."""
 
-from __future__ import annotations
-
 from random import Random
 
 from peernode.limits import ENTRY_OVERHEAD_BYTES

@@ -1,7 +1,5 @@
 """Deleted and overwritten values leave the journal, the WAL and every part of the database file."""
 
-from __future__ import annotations
-
 from contextlib import closing
 from random import Random
 from types import SimpleNamespace

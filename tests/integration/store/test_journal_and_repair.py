@@ -1,7 +1,5 @@
 """The repair of a corrupt database keeps the writes that were in the journal."""
 
-from __future__ import annotations
-
 from contextlib import closing
 
 import pytest

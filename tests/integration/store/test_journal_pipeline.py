@@ -1,7 +1,5 @@
 """The journal stays bounded, is emptied in time, and keeps its commits while SQLite is blocked or has no space."""
 
-from __future__ import annotations
-
 import sqlite3
 from contextlib import closing
 from queue import SimpleQueue

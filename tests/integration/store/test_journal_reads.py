@@ -1,7 +1,5 @@
 """Reads give the same results whether rows are in the journal, in the database, or in both."""
 
-from __future__ import annotations
-
 from contextlib import closing
 from itertools import count, islice
 from random import Random

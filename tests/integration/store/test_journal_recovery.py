@@ -1,7 +1,5 @@
 """The format of the journal, and what a start makes of torn, corrupt, missing and misplaced journal files."""
 
-from __future__ import annotations
-
 import sqlite3
 from contextlib import closing
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The cost of listing and looking up keys in the store, counted in instructions of SQLite's virtual machine."""
 
-from __future__ import annotations
-
 from contextlib import closing
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests of the member rows of Redis collections in SQLite: their index, and the effect of corruption."""
 
-from __future__ import annotations
-
 import sqlite3
 from collections.abc import Iterator
 from contextlib import closing

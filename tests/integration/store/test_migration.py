@@ -1,7 +1,5 @@
 """A database with another schema is either backed up and migrated once, or rejected with an explanation."""
 
-from __future__ import annotations
-
 import shutil
 import sqlite3
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Shard replicas in SQLite: reads, query plans, the stored format, purges, the integrity check and rebuilds."""
 
-from __future__ import annotations
-
 import re
 import sqlite3
 from collections.abc import Iterator

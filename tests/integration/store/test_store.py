@@ -1,7 +1,5 @@
 """Tests of SQLite store behavior that the simulator's disk does not model."""
 
-from __future__ import annotations
-
 import os
 import sqlite3
 import subprocess

@@ -1,7 +1,5 @@
 """Tests that the writing connection keeps no copies of the values that it has stored."""
 
-from __future__ import annotations
-
 from contextlib import closing
 
 import pytest

@@ -1,7 +1,5 @@
 """Operations on blobs in the daemon simulator. Checks read the chunk files, not what a daemon says about them."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from contextlib import closing, contextmanager
 from pathlib import Path

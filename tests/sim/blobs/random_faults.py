@@ -3,8 +3,6 @@
 Run many seeds with `python -m tests.sim.blobs.random_faults FIRST LAST`.
 """
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Callable
 from contextlib import suppress

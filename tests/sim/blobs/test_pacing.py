@@ -1,7 +1,5 @@
 """Tests that small writes take priority over transfers."""
 
-from __future__ import annotations
-
 import pytest
 import trio
 from msgspec.structs import replace

@@ -4,8 +4,6 @@ Afterwards a new node must receive all their writes. Its own write must reach ev
 write of an old member.
 """
 
-from __future__ import annotations
-
 import argparse
 import time
 

@@ -3,8 +3,6 @@
 Links have no delay and no loss.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable
 from itertools import count

@@ -3,8 +3,6 @@
 A vector checkpoint is a stored version vector that other vectors refer to, which keeps them short.
 """
 
-from __future__ import annotations
-
 import pytest
 
 from peernode.protocol.commit.request_types import TxnCommitted

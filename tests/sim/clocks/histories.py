@@ -1,7 +1,5 @@
 """Plays all histories of a `World` up to a length, or long random ones."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Sequence
 from functools import partial
 from itertools import combinations, combinations_with_replacement

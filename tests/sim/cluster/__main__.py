@@ -3,8 +3,6 @@
 Each invariant violation is printed with the command that replays it.
 """
 
-from __future__ import annotations
-
 import argparse
 import sys
 

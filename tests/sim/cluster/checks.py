@@ -5,8 +5,6 @@ the end of the quiet period that follows the faults. A failure message starts wi
 For each check, test_mutants.py or regressions/ has a deliberate bug (a mutant) that the check catches.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable
 from typing import TYPE_CHECKING

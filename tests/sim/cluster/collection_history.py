@@ -18,8 +18,6 @@ The documented limitations are tolerated, but only where the history shows their
 - A TTL may be dropped by a node that has purged tombstones, and has removed all members that the TTL was set for.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, field

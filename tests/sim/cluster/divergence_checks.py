@@ -1,7 +1,5 @@
 """A scenario in which replicas diverge, and the time allowed for its repair."""
 
-from __future__ import annotations
-
 from .hosts import Host
 
 DETECTION_S = 8.0

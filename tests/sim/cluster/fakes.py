@@ -4,8 +4,6 @@
 staged but not applied, as it loses unsynced writes on a real disk.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left, insort
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import contextmanager

@@ -1,7 +1,5 @@
 """Random faults in a cluster in which a minority of the clocks is fast and drifts, and none is synchronized."""
 
-from __future__ import annotations
-
 from .checks import require
 from .hosts import Host, Plan
 from .simulation import POLL_S, Swarm

@@ -1,7 +1,5 @@
 """Random faults and client requests for a simulation. Each kind recurs at its own rate for `Plan.faults_s`."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import TYPE_CHECKING
 

@@ -11,8 +11,6 @@ A write that no delete had seen may be resurrected after the tombstone is purged
 delete guarantees no more than E6.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Callable
 from dataclasses import dataclass

@@ -5,8 +5,6 @@ other nodes are partitioned, paused or down. Because two majorities share a memb
 to a majority never consider each other dead.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from itertools import permutations
 from typing import TYPE_CHECKING

@@ -1,7 +1,5 @@
 """Turns the cluster simulator's random runs and drills into scenarios for mutants (see ../mutation.py)."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from ..mutation import Seeded

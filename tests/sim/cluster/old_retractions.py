@@ -1,7 +1,5 @@
 """Imitates the members of version 1.0, which retracted their entries with future timestamps."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import contextmanager
 

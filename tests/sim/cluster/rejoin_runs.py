@@ -7,8 +7,6 @@ key_history.py.
 `python -m tests.sim.cluster.rejoin_runs --seeds 1000` runs many seeds.
 """
 
-from __future__ import annotations
-
 import argparse
 import gc
 import multiprocessing

@@ -1,7 +1,5 @@
 """Runs many seeds of the cluster simulation in a process pool, and aggregates the results."""
 
-from __future__ import annotations
-
 import multiprocessing
 import time
 from collections import Counter

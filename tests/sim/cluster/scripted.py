@@ -1,7 +1,5 @@
 """A simulated cluster that a test drives step by step. It has no random faults, and purges all old tombstones."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from dataclasses import replace

@@ -3,8 +3,6 @@
 `python -m tests.sim.cluster.shortcut_runs --seeds 100` runs many seeds.
 """
 
-from __future__ import annotations
-
 import argparse
 import sys
 from collections.abc import Callable

@@ -12,8 +12,6 @@ Each write has a unique value. Only what clients have written and read decides a
 - G4: in the end, listings and watchers show what reads do
 """
 
-from __future__ import annotations
-
 import argparse
 import sys
 from collections import Counter, defaultdict

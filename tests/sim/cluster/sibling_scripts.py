@@ -1,7 +1,5 @@
 """A scripted cluster with siblings of one key."""
 
-from __future__ import annotations
-
 from peernode.protocol.keyspaces.policies import MANUAL
 
 from ..mutation import noop

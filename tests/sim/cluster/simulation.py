@@ -13,8 +13,6 @@ The code under test is the unmodified `peernode.protocol.node.Node`. Mutants are
 that the checks must catch.
 """
 
-from __future__ import annotations
-
 import heapq
 from collections import Counter
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """Compares the digests that a node would load from a disk with a recount of that disk's rows (T1)."""
 
-from __future__ import annotations
-
 from collections import Counter
 
 from peernode.protocol.keyspaces.definitions import MEMBERS_KEYSPACE, SYSTEM_KEYSPACE

@@ -1,7 +1,5 @@
 """Starts a cluster, and strands a write on one of its nodes."""
 
-from __future__ import annotations
-
 from .hosts import Host
 from .scripted import KEY, KEYSPACE, ScriptedCluster, pull_session
 

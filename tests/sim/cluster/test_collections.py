@@ -1,7 +1,5 @@
 """Tests of hashes, sets and sorted sets under faults, and mutants that the simulator must catch."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from math import inf
 

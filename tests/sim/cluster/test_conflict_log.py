@@ -1,7 +1,5 @@
 """Simulation tests that the conflict log holds the values that lost against concurrent writes, and no others."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Iterator
 from functools import partial

@@ -1,7 +1,5 @@
 """Simulation tests that an incremented counter never decreases on any node, and that all nodes converge."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from random import Random
 

@@ -1,7 +1,5 @@
 """An older write replaces no corrupt row, and no manifest erases the intact copy (replica/damaged_rows.py)."""
 
-from __future__ import annotations
-
 from functools import partial
 
 import pytest

@@ -1,7 +1,5 @@
 """Mutants of the failure detector, each listed with the scenario and the invariant that must catch it."""
 
-from __future__ import annotations
-
 from math import inf
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Tests that nodes detect and repair a silently lost or altered row, which version vectors do not reveal."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 import pytest

@@ -1,7 +1,5 @@
 """Mutants that break the guarantees of the event bus. The simulator must catch each with the matching check."""
 
-from __future__ import annotations
-
 import pytest
 
 from peernode.protocol.features.events import reorder

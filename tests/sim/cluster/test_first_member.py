@@ -1,7 +1,5 @@
 """Tests a node that crashes while it gains its first member, or loses its last."""
 
-from __future__ import annotations
-
 import pytest
 
 from peernode.protocol.inputs import Put

@@ -1,7 +1,5 @@
 """A sync that is slow or breaks off shows clients no false conflict, and its mark ends (half_syncs.py)."""
 
-from __future__ import annotations
-
 from functools import partial
 from types import SimpleNamespace
 

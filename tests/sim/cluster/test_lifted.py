@@ -1,7 +1,5 @@
 """Collections under keys whose entry was lifted above the GC horizon (see pre_horizon.py)."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests a machine without a clock battery, which boots with an old date until a time service corrects it."""
 
-from __future__ import annotations
-
 from peernode.protocol.core.rows import Entry
 from peernode.protocol.inputs import Delete, Put, Tick
 from peernode.protocol.limits import TOMBSTONE_AGE_S

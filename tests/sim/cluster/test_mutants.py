@@ -1,7 +1,5 @@
 """Mutants of replication, which show that each invariant of checks.py can fail."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 import pytest

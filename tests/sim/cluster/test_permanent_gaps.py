@@ -1,7 +1,5 @@
 """Entries beyond a gap that no node can fill reach all replicas, although no version vector shows them."""
 
-from __future__ import annotations
-
 import pytest
 
 from peernode.protocol.antientropy import reconcile

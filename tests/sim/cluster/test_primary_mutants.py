@@ -1,7 +1,5 @@
 """Mutants that the scenarios of scenarios/primaries.py must catch, each with the matching check."""
 
-from __future__ import annotations
-
 import pytest
 from msgspec.structs import replace
 

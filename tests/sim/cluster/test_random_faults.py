@@ -1,7 +1,5 @@
 """Runs the cluster simulation under random faults for many seeds and sizes, and checks that it is deterministic."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

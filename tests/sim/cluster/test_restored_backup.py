@@ -1,7 +1,5 @@
 """Tests a node restored from a backup whose only reachable peer has also missed all writes since that backup."""
 
-from __future__ import annotations
-
 import pytest
 
 from peernode.protocol.inputs import Put

@@ -1,7 +1,5 @@
 """The clock repair of a leaf, or of a member of 1.0, neither loses nor revives a version of a key with siblings."""
 
-from __future__ import annotations
-
 import pytest
 from msgspec.structs import replace
 

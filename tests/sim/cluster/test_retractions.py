@@ -1,7 +1,5 @@
 """The retractions of version 1.0 hold for any number of lineages and repairs, and each costs one re-fetch."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import contextmanager
 

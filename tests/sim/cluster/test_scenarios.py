@@ -1,7 +1,5 @@
 """Runs every scenario (also called a drill) in scenarios/ at each cluster size that it applies to."""
 
-from __future__ import annotations
-
 import pytest
 
 from .hosts import Plan

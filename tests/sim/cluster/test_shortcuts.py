@@ -1,7 +1,5 @@
 """Tests that the core's shortcuts save work, and change no row, digest or reply."""
 
-from __future__ import annotations
-
 from random import Random
 from unittest.mock import patch
 

@@ -8,8 +8,6 @@ Each write has a unique value, and its client records the values that it had see
 - B4: a watcher's state matches the result of a read
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import partial
 from itertools import count

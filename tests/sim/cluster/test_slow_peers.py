@@ -1,7 +1,5 @@
 """A slow or stalled sync session delays only itself, and no backlog is fetched from every peer (running_pulls.py)."""
 
-from __future__ import annotations
-
 from collections import Counter
 from math import inf
 

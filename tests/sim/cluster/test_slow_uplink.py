@@ -1,7 +1,5 @@
 """A site's upload over a slow link crosses it about once, and the other members go on meanwhile."""
 
-from __future__ import annotations
-
 import pytest
 
 from peernode.protocol.antientropy.receiver import SyncReceiver

@@ -1,7 +1,5 @@
 """Tests of tombstone garbage collection and counter resets under random faults, with mutants for the checks."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import pytest

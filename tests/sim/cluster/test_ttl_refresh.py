@@ -1,7 +1,5 @@
 """Simulation tests that a login session deleted on one node stays deleted while other nodes refresh its TTL."""
 
-from __future__ import annotations
-
 from random import Random
 
 import pytest

@@ -1,7 +1,5 @@
 """A node that has silently lost a row sends no manifest that would erase the intact copy (replica/manifest.py)."""
 
-from __future__ import annotations
-
 from functools import partial
 from itertools import count
 

@@ -1,7 +1,5 @@
 """Mutants that leave a watcher with a wrong view of the keys. The simulator must catch each of them."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import msgspec

@@ -8,8 +8,6 @@ Clients take turns, so each write has seen the one before it, and a plain dictio
 - W4: no write or purge ends a key early while its author is cut off, and a right clock is refused only in doubt.
 """
 
-from __future__ import annotations
-
 from functools import partial
 from math import inf
 

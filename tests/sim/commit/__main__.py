@@ -1,7 +1,5 @@
 """`python -m tests.sim.commit`: run the commit model with many seeds, or replay and trace one seed."""
 
-from __future__ import annotations
-
 import argparse
 import sys
 

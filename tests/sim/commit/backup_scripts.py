@@ -1,7 +1,5 @@
 """Scripted races between a backup and transactions, which random runs rarely meet. They are judged by B1."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import partial
 from heapq import heappop

@@ -6,8 +6,6 @@
 - B3: No voter holds a keyspace for longer than `HOLD_S` at a time.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable
 from functools import partial

@@ -17,8 +17,6 @@ backups.py adds the invariants of backups.
 Chosen values are computed from the durable state of the disks, never from what the nodes report.
 """
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING
 
 import msgspec

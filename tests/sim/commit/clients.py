@@ -1,7 +1,5 @@
 """Simulated clients. Each sends one request at a time to a random node, and retries with the same request id."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from random import Random
 from typing import TYPE_CHECKING

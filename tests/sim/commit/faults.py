@@ -1,7 +1,5 @@
 """Injects faults: random and targeted crashes, partitions, pauses, clock errors, and lost or rolled-back disks."""
 
-from __future__ import annotations
-
 from functools import partial
 from random import Random
 from typing import TYPE_CHECKING

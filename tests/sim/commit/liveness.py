@@ -5,8 +5,6 @@ of its crash, even if only a timeout reveals the crash. Runs with lost or delaye
 exempt until the faults have stopped and the backoffs have expired.
 """
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING
 
 from peernode.protocol.commit.transaction import TxnId, TxnRecord, VoterGroup, majority

@@ -5,8 +5,6 @@ Faults stop after `FAULTS_S`, clients continue for a while, and then the system 
 invariants are in checks.py.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from heapq import heappop, heappush
 from random import Random

@@ -3,8 +3,6 @@
 A seed's run changes when the model or the protocol changes. Use `--mutant NAME` to find new seeds.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 import msgspec

@@ -1,7 +1,5 @@
 """The simulated network: links that delay, reorder, duplicate and lose messages, partitions, and disk latency."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import partial
 from random import Random

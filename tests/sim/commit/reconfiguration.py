@@ -1,7 +1,5 @@
 """Replaces some or all voters of a keyspace through random nodes, concurrently with clients and faults."""
 
-from __future__ import annotations
-
 from functools import partial
 from random import Random
 from typing import TYPE_CHECKING

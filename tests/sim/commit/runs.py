@@ -1,7 +1,5 @@
 """Runs the commit model with many seeds in several processes, and aggregates the results."""
 
-from __future__ import annotations
-
 import multiprocessing
 from collections import Counter
 from collections.abc import Iterable, Iterator, Sequence

@@ -8,8 +8,6 @@ To keep the number of edges low, points in time and versions are graph nodes too
 operations that ended by some time to all that began after it.
 """
 
-from __future__ import annotations
-
 from collections.abc import Hashable
 from itertools import pairwise
 

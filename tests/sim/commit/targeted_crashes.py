@@ -4,8 +4,6 @@ A crash at a random time rarely hits the few milliseconds between two phases. A 
 time that any node reaches a crash point, and that node is killed there.
 """
 
-from __future__ import annotations
-
 from enum import Enum
 
 

@@ -1,7 +1,5 @@
 """Backups in the commit model, and the mutants that prove its checks. The invariants are in backups.py."""
 
-from __future__ import annotations
-
 from collections import Counter
 
 import pytest

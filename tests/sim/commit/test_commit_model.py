@@ -1,7 +1,5 @@
 """Tests the commit protocol under random faults. Each seed determines a cluster size, a workload and the faults."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """Formats protocol steps, rows and responses as trace lines, compact enough to read thousands of them."""
 
-from __future__ import annotations
-
 import re
 from itertools import pairwise
 

@@ -1,7 +1,5 @@
 """`python -m tests.sim.daemon`: check client histories of simulated clusters for many seeds, or replay one seed."""
 
-from __future__ import annotations
-
 import argparse
 import multiprocessing
 import sys

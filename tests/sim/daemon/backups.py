@@ -6,8 +6,6 @@
 - B7: No voter is asked to hold while a majority is missing.
 """
 
-from __future__ import annotations
-
 import tempfile
 from collections import Counter
 from pathlib import Path

@@ -4,8 +4,6 @@ Errors such as `unavailable` and `timeout` guarantee that nothing was written. T
 checkers verify that guarantee. A request with no response, or whose outcome is in doubt, is recorded as `unknown`.
 """
 
-from __future__ import annotations
-
 import json
 from collections import Counter
 from collections.abc import Callable

@@ -5,8 +5,6 @@ does it fail with a token that a client would take in place of its own.
 Invariant T2: once the fault is over, such a request succeeds on every node.
 """
 
-from __future__ import annotations
-
 import tempfile
 from collections.abc import Awaitable, Callable
 from functools import partial

@@ -1,7 +1,5 @@
 """Replaces the store's two threads, and drives the real journal and database in virtual time."""
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable
 from math import inf

@@ -4,8 +4,6 @@ A voter that has lost state is reinstated by the other voters. Only one node los
 not until all voters are active again, because the protocol may lose data that two of three voters have lost.
 """
 
-from __future__ import annotations
-
 import shutil
 from collections.abc import Awaitable, Callable
 from random import Random

@@ -1,7 +1,5 @@
 """Injects faults into simulated daemons: crashes, pauses, partitions, latency, clock jumps and disk faults."""
 
-from __future__ import annotations
-
 from collections import Counter
 from random import Random
 

@@ -6,8 +6,6 @@ Clients on all nodes compete for a lock whose lease outlasts the run. No node ma
 all machines, the lock may be granted only once, and all nodes must end as one cluster after the faults stop.
 """
 
-from __future__ import annotations
-
 import argparse
 import shutil
 import socket

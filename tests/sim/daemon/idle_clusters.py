@@ -1,7 +1,5 @@
 """Starts an idle cluster, and calls its nodes and shards."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 import trio

@@ -1,7 +1,5 @@
 """A simulated cluster in which scripts take locks."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 from functools import wraps
 from pathlib import Path

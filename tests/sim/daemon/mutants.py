@@ -1,7 +1,5 @@
 """Deliberate bugs that the daemon simulation must catch, in addition to those in tests/sim/commit/mutants.py."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from peernode.protocol.antientropy.sender import SyncSender

@@ -6,8 +6,6 @@ holds its data until it is healed, like TCP retransmission. A crashed process cl
 closed socket causes a reset. The trace records only the length of sent data, because TLS bytes are random.
 """
 
-from __future__ import annotations
-
 import socket as stdlib
 from collections import deque
 from contextvars import ContextVar

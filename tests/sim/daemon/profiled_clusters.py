@@ -1,7 +1,5 @@
 """Starts simulated daemons with network profiles, and fills their disks."""
 
-from __future__ import annotations
-
 import pytest
 import trio
 

@@ -1,7 +1,5 @@
 """Runs a simulated cluster under faults and checks its client history. The seed determines the whole run."""
 
-from __future__ import annotations
-
 import tempfile
 from collections import Counter
 from pathlib import Path

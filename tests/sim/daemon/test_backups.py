@@ -1,7 +1,5 @@
 """Backups on whole daemons in virtual time, and the mutants of their scan. The invariants are in backups.py."""
 
-from __future__ import annotations
-
 import pytest
 import trio
 from msgspec.structs import replace

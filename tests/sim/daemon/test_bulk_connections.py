@@ -1,7 +1,5 @@
 """Tests of bulk connections between complete daemons on the simulated network."""
 
-from __future__ import annotations
-
 import pytest
 import trio
 

@@ -1,7 +1,5 @@
 """The token of a commit reads nothing older, on whole daemons in virtual time. See commit_tokens.py."""
 
-from __future__ import annotations
-
 import pytest
 
 from peernode.api import session_tokens

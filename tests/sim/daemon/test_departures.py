@@ -1,7 +1,5 @@
 """When `leave` responds, and what no longer waits for a member that has left, on whole daemons in virtual time."""
 
-from __future__ import annotations
-
 import shutil
 
 import pytest

@@ -1,7 +1,5 @@
 """A node finds out by itself that its disk accepts commits again, on whole daemons in virtual time."""
 
-from __future__ import annotations
-
 import pytest
 import trio
 

@@ -1,7 +1,5 @@
 """Checks client histories of simulated daemons under faults for a few seeds, and that mutants are caught."""
 
-from __future__ import annotations
-
 import pytest
 
 from ..mutation import mutants_of

@@ -1,7 +1,5 @@
 """Tests that features cause no traffic and no work while nothing happens, on whole daemons in virtual time."""
 
-from __future__ import annotations
-
 import sqlite3
 from collections import Counter
 from contextlib import closing

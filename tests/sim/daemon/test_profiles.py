@@ -1,7 +1,5 @@
 """Tests of members with a network profile under standing faults, on whole daemons in virtual time."""
 
-from __future__ import annotations
-
 from collections import Counter
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """The key of a Redis lock exists for exactly as long as `SET NX` is refused."""
 
-from __future__ import annotations
-
 from types import SimpleNamespace
 
 import trio

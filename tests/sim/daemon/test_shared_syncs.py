@@ -1,7 +1,5 @@
 """Tests that a series of coordinated writes shares disk syncs, on whole daemons in virtual time."""
 
-from __future__ import annotations
-
 from collections import Counter
 from functools import partial
 from itertools import cycle, islice

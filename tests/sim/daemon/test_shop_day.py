@@ -3,8 +3,6 @@
 Bridges are processes, so the scenario supplies their reports. All else is the daemons' own.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Callable
 from pathlib import Path

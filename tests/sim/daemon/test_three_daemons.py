@@ -1,7 +1,5 @@
 """Tests that three complete daemons work in the simulation, and that a seed determines the trace."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

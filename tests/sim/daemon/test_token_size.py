@@ -1,7 +1,5 @@
 """A session token stays short however often the replicas of its shards restart, on whole daemons in virtual time."""
 
-from __future__ import annotations
-
 from types import SimpleNamespace
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests that a write passes through the source files in the order that docs/internals/architecture.md lists."""
 
-from __future__ import annotations
-
 import re
 import socket
 import sys

@@ -8,8 +8,6 @@
 Every transaction also writes a *receipt*, a key that is never deleted. Receipts reveal unknown outcomes at the end.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from itertools import pairwise
 from math import inf

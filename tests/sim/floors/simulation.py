@@ -7,8 +7,6 @@ invariants in history.py, these hold once the faults have stopped:
 - Q6: few tombstones and no idle locks remain on any node.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 from msgspec.structs import replace

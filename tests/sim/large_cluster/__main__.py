@@ -1,7 +1,5 @@
 """`python -m tests.sim.large_cluster`: run scenarios on large simulated clusters, in virtual time."""
 
-from __future__ import annotations
-
 import argparse
 import gc
 import sys

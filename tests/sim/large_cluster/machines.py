@@ -8,8 +8,6 @@ does nothing until it resumes. In both cases the kernel still accepts connection
 of a machine that is powered off or partitioned does not.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from dataclasses import dataclass
 from itertools import count

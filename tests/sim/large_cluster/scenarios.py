@@ -4,8 +4,6 @@ A scenario checks some guarantees (`violations` lists those that failed) and mea
 `python -m tests.sim.large_cluster`. CI runs some of them on small clusters.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field
 from functools import partial

@@ -1,7 +1,5 @@
 """Runs the large-cluster scenarios at sizes that are above the full-mesh limit but small enough for CI."""
 
-from __future__ import annotations
-
 import pytest
 
 from . import sharding

@@ -1,7 +1,5 @@
 """`python -m tests.sim.leaves`: play random schedules of members and leaves, and print each violation."""
 
-from __future__ import annotations
-
 import argparse
 import sys
 import time

@@ -1,7 +1,5 @@
 """A simulated disk with rows that fail their checksums in every kind of read."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 
 from peernode.protocol.core.rows import Entry

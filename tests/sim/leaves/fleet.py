@@ -1,7 +1,5 @@
 """`Fleet`: a simulated cluster with leaves. A leaf link is two ordered queues, which a script can hold or break."""
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable
 from dataclasses import dataclass, field

@@ -1,7 +1,5 @@
 """The writes of clients, and what a key may hold after them."""
 
-from __future__ import annotations
-
 import re
 from dataclasses import dataclass
 

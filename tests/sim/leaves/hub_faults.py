@@ -1,7 +1,5 @@
 """The faults of members that leaves must survive. Scripts and random schedules share them, with their checks."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import NamedTuple
 

@@ -1,7 +1,5 @@
 """Scripted schedules in which a member is stale, restored, damaged or replaced, or one key has to wait."""
 
-from __future__ import annotations
-
 from peernode.protocol.access.rights import Level
 from peernode.protocol.keyspaces.definitions import SIBLINGS_KEYSPACE
 

@@ -1,7 +1,5 @@
 """Random schedules of clients and faults, and a leaf that sends arbitrary rows."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import partial
 from math import inf

@@ -1,7 +1,5 @@
 """Scripted schedules. Both leaves begin connected to the first member, and `finish` checks the invariants."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import wraps
 

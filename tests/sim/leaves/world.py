@@ -16,8 +16,6 @@
 - quiet:       after convergence, a new link transfers no rows.
 """
 
-from __future__ import annotations
-
 import re
 from collections import defaultdict
 from itertools import count

@@ -4,8 +4,6 @@ Neither is stored on disk. A broadcast is therefore due to the processes that we
 long as a running process has it.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 from functools import partial
 from itertools import count

@@ -1,7 +1,5 @@
 """Draws the network of a random run: its hubs and sites, who can dial whom, the profiles and the proxies."""
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 HUBS = ("H", "H", "H H", "H H", "H H", "H o", "F f", "F f", "H F f")

@@ -12,8 +12,6 @@ is forgotten or revoked. Besides N1 to N3 of simulation.py, these hold:
 - N7: a site catches up from any member that it has a link or a relay to, while the hubs' disks are full.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from functools import partial
 from itertools import combinations

@@ -10,8 +10,6 @@ and requesters are interrupted. What the responders do and what the requesters a
 - Q5: without faults, every responder answers that has a path to the requester.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from dataclasses import dataclass, field
 from functools import partial

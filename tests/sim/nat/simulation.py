@@ -12,8 +12,6 @@ dial `F` only at its private address. Besides the invariants of every cluster, t
 - N3: while a relay exists, an operation that succeeds in a full mesh succeeds too.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from dataclasses import replace
 from math import inf

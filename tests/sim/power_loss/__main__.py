@@ -1,7 +1,5 @@
 """`python -m tests.sim.power_loss`: simulate many power cuts, or replay one to inspect the files it leaves."""
 
-from __future__ import annotations
-
 import argparse
 import os
 import sys

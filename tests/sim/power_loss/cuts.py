@@ -11,8 +11,6 @@ Each image must satisfy these guarantees (`acknowledged` is D1 and D2 of the des
 - `goes on`: the next commit can be stored and read back, and the journal is empty for the commits after it.
 """
 
-from __future__ import annotations
-
 import os
 import shutil
 import sqlite3

@@ -19,8 +19,6 @@ Real file systems are more forgiving: they order directory changes, and update s
 that passes under this model needs neither.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from dataclasses import dataclass
 from random import Random

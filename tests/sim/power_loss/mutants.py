@@ -1,7 +1,5 @@
 """Mutants of `StoreWriter`, each of which breaks one rule of the database or of the journal."""
 
-from __future__ import annotations
-
 import sqlite3
 from collections.abc import Iterator
 from contextlib import suppress

@@ -5,8 +5,6 @@ beyond them, metadata values and records. Every commit stores its own number as 
 therefore shows its last commit, and must contain exactly the result of the commits up to that one.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from dataclasses import dataclass, field, replace
 from functools import cached_property

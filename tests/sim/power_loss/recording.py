@@ -11,8 +11,6 @@ that the disk model does not support, or two overlapping calls. After each proce
 reproduce the real files exactly.
 """
 
-from __future__ import annotations
-
 import re
 import shutil
 import signal

@@ -1,7 +1,5 @@
 """Correct variants of the store's `StoreWriter`, which make short runs reach rare states."""
 
-from __future__ import annotations
-
 import sqlite3
 from contextlib import closing
 from pathlib import Path

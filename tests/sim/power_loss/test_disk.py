@@ -1,7 +1,5 @@
 """Tests the disk model: synced data always survives, and every permitted kind of loss really occurs."""
 
-from __future__ import annotations
-
 from itertools import product
 from random import Random
 

@@ -1,7 +1,5 @@
 """Fails each fsync of the store in turn, and writes to each file. A failed fsync drops the data that it covers."""
 
-from __future__ import annotations
-
 import shutil
 from functools import cache
 from itertools import pairwise

@@ -1,7 +1,5 @@
 """Mutation tests: each broken store, and each disk that ignores syncs, must violate the expected guarantee."""
 
-from __future__ import annotations
-
 import shutil
 from collections.abc import Callable
 from dataclasses import replace

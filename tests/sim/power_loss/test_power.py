@@ -1,7 +1,5 @@
 """Tests the real store under simulated power cuts. `python -m tests.sim.power_loss` runs many more."""
 
-from __future__ import annotations
-
 import shutil
 from itertools import pairwise
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Tests the parsing of strace output into steps, and that no unsupported call is silently ignored."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -9,8 +9,6 @@ an order that the seed chooses, so that the same case always makes the same syst
 between the write of a record and its sync, so that one power cut tears both the journal and the WAL.
 """
 
-from __future__ import annotations
-
 import os
 import shutil
 import sqlite3

@@ -8,8 +8,6 @@ The layouts are those of ../nat/simulation.py. Besides the invariants of every c
 - Q4: while nothing changes, the cluster is quiet, also with a dead or suspected member.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from functools import partial
 from random import Random

@@ -1,7 +1,5 @@
 """What writes and commits cost on metered and distant links, and that the savings lose and delay nothing."""
 
-from __future__ import annotations
-
 from collections import Counter
 from functools import partial
 

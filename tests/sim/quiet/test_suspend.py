@@ -6,8 +6,6 @@
 - W4: a node keeps pinging for a silence timeout that no key has any more
 """
 
-from __future__ import annotations
-
 from functools import partial
 from math import inf
 

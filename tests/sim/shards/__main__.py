@@ -1,7 +1,5 @@
 """Run random schedules of a sharded keyspace: `python -m tests.sim.shards --seeds 1000`."""
 
-from __future__ import annotations
-
 import argparse
 import sys
 import time

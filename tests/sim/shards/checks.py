@@ -4,8 +4,6 @@ Most checks follow *facts*: keys and hash fields that are written once, may have
 deleted by a client that has seen them. Their correct state does not depend on the order of timestamps.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from dataclasses import dataclass, field
 

@@ -1,7 +1,5 @@
 """A simulated cluster whose claims are judged, with the faults that leave a node without some of its data."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from contextlib import suppress
 from itertools import count

@@ -1,7 +1,5 @@
 """Wrong rules for what a node may claim, each with the schedule and the claim that expose it."""
 
-from __future__ import annotations
-
 from msgspec.structs import replace
 
 from peernode.protocol.antientropy import full_disk

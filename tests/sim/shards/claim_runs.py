@@ -1,7 +1,5 @@
 """Random schedules in which nodes lose or lack data while clients ask for their claims."""
 
-from __future__ import annotations
-
 from collections import Counter
 from random import Random
 

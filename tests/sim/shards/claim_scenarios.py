@@ -1,7 +1,5 @@
 """Scripted schedules in which a node lacks data, and could claim otherwise. claims.py and questions.py judge them."""
 
-from __future__ import annotations
-
 from peernode.protocol.features.sharding.placement.planner import Rebalance
 from peernode.protocol.lifecycle.removal import ForgetMember
 from peernode.protocol.membership.tags import ChangeTags

@@ -4,8 +4,6 @@ What a node can know by itself is judged after each of its turns. What it learns
 step, once the faults have been the same for `NEWS_S`. questions.py judges the claims that rest on a survey.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from itertools import combinations
 from typing import TYPE_CHECKING

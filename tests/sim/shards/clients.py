@@ -4,8 +4,6 @@ In a daemon, the API layer executes a routed request and calls the token and sca
 for that layer, so only their sans-IO parts are simulated.
 """
 
-from __future__ import annotations
-
 from peernode.protocol.core.effects import Effect, Stage
 from peernode.protocol.core.turn import Turn
 from peernode.protocol.features.sharding.forwarding import scan

@@ -1,7 +1,5 @@
 """A simulated disk with a row that fails its checksum."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from peernode.protocol.core.rows import Entry

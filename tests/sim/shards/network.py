@@ -5,8 +5,6 @@ frames that have arrived and the result of one commit. Each direction of a link 
 which keep their own order but may overtake each other.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable
 from itertools import combinations, count

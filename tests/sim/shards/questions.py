@@ -4,8 +4,6 @@ Each question drives the core as the API layer does, and a yes is compared with 
 asked. A fault that strikes before the answer voids the question, because the reports were true when they were made.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING

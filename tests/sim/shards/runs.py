@@ -1,7 +1,5 @@
 """Random schedules. A seed chooses the size of the cluster, the kinds of faults, and every event."""
 
-from __future__ import annotations
-
 from collections import Counter
 from random import Random
 

@@ -1,7 +1,5 @@
 """Scripted schedules for situations that random ones rarely reach. The invariants judge them."""
 
-from __future__ import annotations
-
 from peernode.protocol.core.effects import Stage
 from peernode.protocol.core.rows import MetaRow, ShardRows
 from peernode.protocol.errors import CloseReason

@@ -1,7 +1,5 @@
 """A simulated cluster with one sharded keyspace, and the actions of its operators and clients."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable
 from itertools import count

@@ -3,8 +3,6 @@
 The keys that it follows are written once and never deleted, so a disk either has one or lacks it.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 
 from peernode.protocol.core.effects import Effect, Stage

@@ -4,8 +4,6 @@ The watch, its tokens and the servers are the product's. Polls bypass the router
 more often than it would, and some of their responses are lost.
 """
 
-from __future__ import annotations
-
 from functools import partial
 from random import Random
 

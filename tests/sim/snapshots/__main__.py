@@ -1,7 +1,5 @@
 """Runs random schedules in which nodes join from snapshots, and prints each violated invariant."""
 
-from __future__ import annotations
-
 import argparse
 import sys
 from collections import Counter

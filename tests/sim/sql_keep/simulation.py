@@ -162,7 +162,7 @@ class Shop(Machine):
             self.role.step(self.simulation.now_s)
         except SendingRefused as refusal:
             self.refusal = refusal
-        except (PeernodeError, NoSnapshot):
+        except PeernodeError, NoSnapshot:
             pass
         except Killed:
             self.kill()

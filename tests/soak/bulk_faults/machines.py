@@ -1,7 +1,5 @@
 """Three nodes, each with one small file system for its data directory and another for its users' files."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import signal
@@ -125,7 +123,7 @@ def freeze(pid: int) -> None:
     def is_stopped(thread: Path) -> bool:
         try:
             return (thread / "stat").read_text().rpartition(") ")[2].startswith("T")
-        except (FileNotFoundError, ProcessLookupError):  # the thread has ended
+        except FileNotFoundError, ProcessLookupError:  # the thread has ended
             return True
 
     os.kill(pid, signal.SIGSTOP)

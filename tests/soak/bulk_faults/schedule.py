@@ -5,8 +5,6 @@ small steps with SIGSTOP and SIGCONT, until its disk shows that it has some of t
 injected while it is stopped. If the transfer ends within one step, it does not count, and another one is started.
 """
 
-from __future__ import annotations
-
 import os
 import signal
 import time

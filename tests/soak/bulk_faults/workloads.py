@@ -1,7 +1,5 @@
 """The transfers that the schedules disturb. Each sends `size` new random bytes from one node to the others."""
 
-from __future__ import annotations
-
 import sqlite3
 import threading
 from concurrent.futures import ThreadPoolExecutor

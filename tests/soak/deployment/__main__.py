@@ -5,8 +5,6 @@
 This needs root, `ip`, `nft` and util-linux. The starts alternate between the two files.
 """
 
-from __future__ import annotations
-
 import argparse
 import random
 import time

@@ -4,8 +4,6 @@ Each node is process 1 of its namespace, and has the manifest's user, host name,
 points. It gets a new address at each start. The program is this checkout, not an image. This needs root.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import shlex
@@ -136,7 +134,7 @@ class Container:
                 connection.request(method, path, body, headers)
                 with connection.getresponse() as response:
                     return response.status
-            except (OSError, HTTPException):
+            except OSError, HTTPException:
                 return None
 
     def _pid(self) -> int:

@@ -5,8 +5,6 @@
 This needs `uv`, `pipx` and a package index, because each installation resolves its own dependencies.
 """
 
-from __future__ import annotations
-
 import json
 import re
 import shutil

@@ -1,7 +1,5 @@
 """Reads from the files in `docs/deploy/` what a container engine would run."""
 
-from __future__ import annotations
-
 import json
 import os
 import shlex

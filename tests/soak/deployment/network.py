@@ -1,7 +1,5 @@
 """Lets the test process use the network of a namespace, and serves DNS there as a container engine does."""
 
-from __future__ import annotations
-
 import ctypes
 import random
 import select

@@ -1,7 +1,5 @@
 """The operations that `docs/deploy/README.md` describes, and the checks that follow each of them."""
 
-from __future__ import annotations
-
 import random
 import signal
 import threading

@@ -5,8 +5,6 @@
 This needs root, and the programs of `VALIDATORS` on the PATH. They run without access to any other network.
 """
 
-from __future__ import annotations
-
 import os
 import shutil
 import subprocess

@@ -7,8 +7,6 @@ callers to a daemon with 1 GiB of address space. The command prints each case th
 100 ms of CPU time, and then each frontend's longest pause and peak memory. It exits with 1 if a daemon has failed.
 """
 
-from __future__ import annotations
-
 import argparse
 import re
 import sys

@@ -1,7 +1,5 @@
 """Derives oversized requests from the method table, the Redis command table and the HTTP routes."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Callable, Iterator
 from functools import cache, partial

@@ -1,7 +1,5 @@
 """A daemon with limited memory that records the pauses of its event loop, and the clients that load it."""
 
-from __future__ import annotations
-
 import os
 import re
 import select

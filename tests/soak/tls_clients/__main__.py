@@ -6,8 +6,6 @@ It needs openssl, curl, redis-cli, prometheus and npm, and installs the two libr
 for each check that passes, and exits with 1 at the first failure.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import subprocess

@@ -1,7 +1,5 @@
 """Links a node for a sync session, and reads the chunk that it sends."""
 
-from __future__ import annotations
-
 from peernode.protocol.replica.messages import Chunk, OriginRows
 from peernode.protocol.wire.fields import Heads
 

@@ -4,8 +4,6 @@ A manifest lists all entries that a replica holds. It is sent to a peer that has
 already purged.
 """
 
-from __future__ import annotations
-
 from itertools import islice
 
 import pytest

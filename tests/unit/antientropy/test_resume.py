@@ -1,7 +1,5 @@
 """Tests of when an interrupted sync session may resume, driven message by message between replicas."""
 
-from __future__ import annotations
-
 from random import Random
 from types import SimpleNamespace
 

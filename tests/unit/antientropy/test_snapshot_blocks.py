@@ -1,7 +1,5 @@
 """The building and the validation of snapshot blocks."""
 
-from __future__ import annotations
-
 import msgspec
 import pytest
 from msgspec.structs import replace

@@ -1,7 +1,5 @@
 """Tests of one node's sync sessions with scripted peers: scheduling, chunking and failed commits."""
 
-from __future__ import annotations
-
 import pytest
 
 from peernode.protocol.antientropy.pull_session import ReplicationLag

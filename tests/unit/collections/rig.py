@@ -1,7 +1,5 @@
 """A sans-IO test node with helpers for one collection, and for exchanging entries with another such node."""
 
-from __future__ import annotations
-
 from peernode.protocol.collections.layout import CollectionKind
 from peernode.protocol.core.effects import Stage
 from peernode.protocol.core.rows import Entry

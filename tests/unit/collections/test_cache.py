@@ -1,7 +1,5 @@
 """Tests that the collection cache never changes a result and stays within its memory limit."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from random import Random
 

@@ -1,7 +1,5 @@
 """Tests of the collection row format: exact bytes, limits and malformed entries."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import msgspec

@@ -1,7 +1,5 @@
 """Tests of the switch to collection rows, before which a store looks for none."""
 
-from __future__ import annotations
-
 import pytest
 
 from peernode.protocol.collections.format_upgrade import SWITCH_FULL_KEY

@@ -1,7 +1,5 @@
 """Reads, watches and conditional writes of collections by clients that see a key as one value."""
 
-from __future__ import annotations
-
 import pytest
 
 from peernode.protocol.collections.layout import HEADERS, CollectionKind

@@ -1,7 +1,5 @@
 """The rules that decide what a collection contains, on one node and after concurrent writes on two."""
 
-from __future__ import annotations
-
 import pytest
 from msgspec.structs import replace
 

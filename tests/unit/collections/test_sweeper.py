@@ -1,7 +1,5 @@
 """The background work on collections, on one node. tests/sim/cluster/test_collections.py covers several nodes."""
 
-from __future__ import annotations
-
 from peernode.protocol.clock import COUNTER_BITS
 from peernode.protocol.collections.layout import CollectionKind, is_header, written_of
 from peernode.protocol.core.effects import Stage

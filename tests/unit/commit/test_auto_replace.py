@@ -1,7 +1,5 @@
 """Tests of automatic voter replacement: which voters are chosen, and when a change is proposed."""
 
-from __future__ import annotations
-
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st

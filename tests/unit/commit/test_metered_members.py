@@ -1,7 +1,5 @@
 """Automatic choices of voters and of shards' primaries avoid members on metered links."""
 
-from __future__ import annotations
-
 from peernode.protocol.commit.reconfig.auto_replace import desired_voters
 from peernode.protocol.features.sharding.placement.plan import Candidate, plan
 from peernode.protocol.keyspaces.voter_identity import VoterCandidate, VoterId

@@ -1,7 +1,5 @@
 """Steps of transactions are packed into messages that fit a frame."""
 
-from __future__ import annotations
-
 import msgspec
 import pytest
 

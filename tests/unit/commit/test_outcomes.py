@@ -1,7 +1,5 @@
 """Tests of how one node's `CommitProtocol` finishes transactions and reads after failures and lost messages."""
 
-from __future__ import annotations
-
 import pytest
 
 from peernode.protocol.clock import COUNTER_BITS

@@ -1,7 +1,5 @@
 """Reads of large values from voters are paced, and do not keep more values than they need."""
 
-from __future__ import annotations
-
 from types import SimpleNamespace
 
 from peernode.protocol.commit.messages import Prepare, ReadRequest, ReadResponse

@@ -1,9 +1,5 @@
 """Tests of state transfer from old to new voters, on one complete node with scripted peers."""
 
-from __future__ import annotations
-
-from typing import TypeVar
-
 from peernode.protocol.clock import COUNTER_BITS
 from peernode.protocol.commit.messages import (
     Abstain,
@@ -50,8 +46,6 @@ from ..fixtures.node import (
     store_id,
 )
 
-S = TypeVar("S", bound=Step)
-
 PEERS = B, C, D = Peer("b"), Peer("c"), Peer("d")
 LINEAGE = 7
 TIMESTAMP = (EPOCH_MS + 100_000) << COUNTER_BITS
@@ -97,7 +91,7 @@ def wait_with_heartbeats(rig: Rig, seconds: float) -> list[Effect]:
     return effects
 
 
-def sent_steps(effects: list[Effect], kind: type[S]) -> list[tuple[NodeId, S]]:
+def sent_steps[S: Step](effects: list[Effect], kind: type[S]) -> list[tuple[NodeId, S]]:
     """Return (recipient, step) for each sent step of type `kind`."""
     steps = [
         (links, step) for links, it in sent_messages(effects) if isinstance(it, Steps) for step in it.steps

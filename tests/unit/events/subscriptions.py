@@ -1,7 +1,5 @@
 """Linked nodes with subscriptions, and the events that they deliver."""
 
-from __future__ import annotations
-
 from peernode.protocol.features.events.messages import (
     EventBatch,
     EventBody,

@@ -1,7 +1,5 @@
 """Tests of the event bus: per-publisher ordering, deduplication, replay and loss notifications."""
 
-from __future__ import annotations
-
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st

@@ -1,7 +1,5 @@
 """Tests of the events that a node gets from its peers after its start, or after a partition."""
 
-from __future__ import annotations
-
 import pytest
 
 from peernode.protocol.features.events.messages import (

@@ -1,7 +1,5 @@
 """Tests of request/reply events, which collect replies from responding subscribers on all nodes."""
 
-from __future__ import annotations
-
 from peernode.protocol.core.effects import Effect
 from peernode.protocol.errors import RequestError
 from peernode.protocol.features.events.bus import Unsubscribe

@@ -1,7 +1,5 @@
 """Tests of how often the store is queried for expired values."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from peernode.protocol.core.rows import Entry

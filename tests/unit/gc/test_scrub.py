@@ -3,8 +3,6 @@
 For a longer run, pass `--scrub-writes 100000`.
 """
 
-from __future__ import annotations
-
 from itertools import count
 from random import Random
 

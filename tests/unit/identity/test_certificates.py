@@ -1,7 +1,5 @@
 """Tests of which certificate chains prove cluster membership."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests that weak and non-canonical Ed25519 keys are rejected, using independent curve arithmetic."""
 
-from __future__ import annotations
-
 import pytest
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PublicKey
 from cryptography.hazmat.primitives.asymmetric.x25519 import X25519PrivateKey

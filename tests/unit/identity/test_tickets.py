@@ -3,8 +3,6 @@
 A proof is valid for one node on one connection.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from hashlib import sha256
 

@@ -1,7 +1,5 @@
 """Tests of keyspace definitions, their ids, and name resolution."""
 
-from __future__ import annotations
-
 from hashlib import blake2b
 from itertools import permutations
 

@@ -1,7 +1,5 @@
 """Tests that the rows about leaves cause no work that grows with the number of keyspaces."""
 
-from __future__ import annotations
-
 import pytest
 
 from peernode.protocol.features.leaves.member.presence import PRESENCE_PREFIX

@@ -1,7 +1,5 @@
 """Builds batches of writes."""
 
-from __future__ import annotations
-
 from peernode.protocol.keyspaces.definitions import DEFAULT_KEYSPACE, define
 from peernode.protocol.limits import VALUE_BYTES_MAX
 from peernode.protocol.replica.entry import WireEntry

@@ -1,7 +1,5 @@
 """Creates keyspaces on a node with given members."""
 
-from __future__ import annotations
-
 from peernode.protocol.errors import RequestError
 from peernode.protocol.inputs import CreateKeyspace, DropKeyspace, Put
 from peernode.protocol.keyspaces.definitions import KeyspaceDefinition

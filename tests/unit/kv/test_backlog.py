@@ -1,7 +1,5 @@
 """Tests of backpressure from a slow disk: staged data is bounded, and no write is lost as a result."""
 
-from __future__ import annotations
-
 from peernode.protocol.antientropy.receiver import Pull
 from peernode.protocol.errors import RequestError
 from peernode.protocol.inputs import Delete, Put

@@ -1,7 +1,5 @@
 """Tests that a write with a session token sees earlier writes from another node, even while only staged."""
 
-from __future__ import annotations
-
 from peernode.protocol.errors import RequestError
 from peernode.protocol.inputs import CreateKeyspace, Increment, Input, Put, WaitForHeads
 from peernode.protocol.keyspaces.policies import FWW, LWW, MANUAL

@@ -1,7 +1,5 @@
 """Tests of writes to keyspaces that keep siblings: superseding, limits and cleanup of earlier runs' rows."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests of keys that are bound to a client connection, including on a full disk and during startup."""
 
-from __future__ import annotations
-
 from peernode.protocol.errors import RequestError
 from peernode.protocol.inputs import OwnerDisconnected, Put
 from peernode.protocol.limits import CLIENT_EPHEMERAL_KEYS_MAX

@@ -1,7 +1,5 @@
 """Tests of the bounded idempotency cache: a retry with the same request id is not executed again."""
 
-from __future__ import annotations
-
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st

@@ -1,7 +1,5 @@
 """Tests of creating and dropping keyspaces, and of voter selection."""
 
-from __future__ import annotations
-
 import pytest
 
 from peernode.protocol.commit.request_types import InDoubt

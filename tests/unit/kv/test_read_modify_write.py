@@ -1,7 +1,5 @@
 """Tests of the read-modify-write operations that the Redis frontend uses."""
 
-from __future__ import annotations
-
 from peernode.protocol.core.effects import Reply
 from peernode.protocol.errors import RequestError
 from peernode.protocol.inputs import Increment, SetExpiry, WaitForReplicas, WaitUntilDurable, WriteKeys

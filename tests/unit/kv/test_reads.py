@@ -1,7 +1,5 @@
 """Tests of reads that wait for a session token, and of paginated scans."""
 
-from __future__ import annotations
-
 from operator import attrgetter
 
 from hypothesis import given

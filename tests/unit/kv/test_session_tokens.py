@@ -1,7 +1,5 @@
 """Tests of which writes a session token includes, and when a read has to wait for them."""
 
-from __future__ import annotations
-
 from peernode.protocol.inputs import Put, ReadRepair, Tick, WaitForHeads
 from peernode.protocol.keyspaces.definitions import define
 from peernode.protocol.kv.reads import ISSUER_RUN_OFFSET

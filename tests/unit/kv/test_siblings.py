@@ -1,7 +1,5 @@
 """Tests of siblings (concurrent values): a read depends only on the writes and their causal contexts."""
 
-from __future__ import annotations
-
 from itertools import count
 from random import Random
 

@@ -1,7 +1,5 @@
 """Tests of client writes: durability, acknowledgements by peers, and atomic batches."""
 
-from __future__ import annotations
-
 import pytest
 
 from peernode.protocol.core.disk import DiskState

@@ -1,7 +1,5 @@
 """Sends writes to a node, and reads their effects."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from peernode.protocol.core.effects import Effect, Stage

@@ -1,7 +1,5 @@
 """Members recognize each value with which a leaf could make a bridge act beyond its grants."""
 
-from __future__ import annotations
-
 import sqlite3
 from contextlib import closing, suppress
 from pathlib import Path

@@ -1,7 +1,5 @@
 """A member serves a crowd of reconnecting leaves at a steady rate, however long the passes of its event loop are."""
 
-from __future__ import annotations
-
 from itertools import pairwise
 from types import SimpleNamespace
 

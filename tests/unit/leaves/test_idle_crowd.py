@@ -1,7 +1,5 @@
 """The periodic tasks of a member work only for the leaves, logins and keyspaces that need it."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Awaitable, Callable
 from types import SimpleNamespace

@@ -1,7 +1,5 @@
 """The duration of a site's problems, and the messages that follow from it."""
 
-from __future__ import annotations
-
 import subprocess
 from collections.abc import Callable, Collection
 from typing import Any

@@ -1,7 +1,5 @@
 """Which site a problem counts for, and which of two boxes has replaced the other."""
 
-from __future__ import annotations
-
 from types import SimpleNamespace
 from typing import Any
 from unittest.mock import MagicMock

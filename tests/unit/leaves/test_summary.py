@@ -1,7 +1,5 @@
 """The summary of a leaf is bounded in size and in rate, and a member survives any bytes in its place."""
 
-from __future__ import annotations
-
 from itertools import pairwise
 
 import pytest

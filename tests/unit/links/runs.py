@@ -1,7 +1,5 @@
 """Starts runs of a node, and links them."""
 
-from __future__ import annotations
-
 from random import Random
 
 from msgspec.structs import replace

@@ -4,8 +4,6 @@ Each start of a node (a run) has a higher id than the last, so an outdated run i
 directory.
 """
 
-from __future__ import annotations
-
 from random import Random
 
 import pytest

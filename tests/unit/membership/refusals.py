@@ -1,7 +1,5 @@
 """Finds the refusal among a node's effects."""
 
-from __future__ import annotations
-
 from peernode.protocol.errors import RequestError
 from peernode.protocol.lifecycle.invitations import RedeemTicket
 

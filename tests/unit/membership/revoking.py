@@ -1,7 +1,5 @@
 """Revokes a member."""
 
-from __future__ import annotations
-
 from peernode.protocol.inputs import Input
 from peernode.protocol.lifecycle.removal import Revoke
 from peernode.protocol.membership.admission.revocation import (

@@ -1,7 +1,5 @@
 """Tests of certificate renewal: a member with a long chain gets a shorter one from a peer nearer the root."""
 
-from __future__ import annotations
-
 import pytest
 
 from peernode.protocol.config import Config

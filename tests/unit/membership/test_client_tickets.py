@@ -1,7 +1,5 @@
 """Tests of client tickets in the core: expiry, uses that are not durable yet, and requests of the wrong kind."""
 
-from __future__ import annotations
-
 from hashlib import sha256
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests of dial scheduling, and that both ends of a node pair keep the same single link in any dial order."""
 
-from __future__ import annotations
-
 from random import Random
 
 import pytest

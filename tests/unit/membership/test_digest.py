@@ -1,7 +1,5 @@
 """Tests of the incrementally updated digest of the member table."""
 
-from __future__ import annotations
-
 from hypothesis import given
 from hypothesis import strategies as st
 

@@ -1,7 +1,5 @@
 """Tests of forgetting: a member is dropped from all member lists, and returns only with a newer record."""
 
-from __future__ import annotations
-
 import pytest
 
 from peernode.protocol.commit.transaction import TxnId

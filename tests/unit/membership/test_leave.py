@@ -1,7 +1,5 @@
 """Tests of graceful leave. A leave is acknowledged however it arrives, so its author need not time out."""
 
-from __future__ import annotations
-
 import pytest
 
 from peernode.protocol.commit.request_types import TxnCommitted

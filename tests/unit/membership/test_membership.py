@@ -1,7 +1,5 @@
 """Tests of each state transition documented in `membership/table.py`, on one node with scripted peers."""
 
-from __future__ import annotations
-
 import pytest
 from msgspec.structs import replace
 

@@ -1,7 +1,5 @@
 """Tests of replicated node tickets: who can redeem one, and what its entry gives to the members that store it."""
 
-from __future__ import annotations
-
 from hashlib import sha256
 
 import msgspec

@@ -1,7 +1,5 @@
 """Tests of one node's own failure observations: probes, dial outcomes, and when they become evidence."""
 
-from __future__ import annotations
-
 from math import inf
 
 import pytest

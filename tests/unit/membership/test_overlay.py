@@ -1,7 +1,5 @@
 """Tests of clusters too large for a full mesh: overlay links, failure detection and member table sync."""
 
-from __future__ import annotations
-
 from random import Random
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests of each rule of `QuorumDetector` in isolation."""
 
-from __future__ import annotations
-
 import pytest
 
 from peernode.protocol.membership.detector.evidence import Evidence, Suspicion

@@ -1,7 +1,5 @@
 """Tests of member record validation."""
 
-from __future__ import annotations
-
 import msgspec
 import pytest
 

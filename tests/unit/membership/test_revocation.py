@@ -1,7 +1,5 @@
 """Tests of revocation: one statement signed with the cluster key removes a member permanently."""
 
-from __future__ import annotations
-
 import msgspec
 import pytest
 

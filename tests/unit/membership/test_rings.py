@@ -1,7 +1,5 @@
 """Tests of the four overlay rings, from which each member computes its neighbours independently."""
 
-from __future__ import annotations
-
 from hypothesis import given
 from hypothesis import strategies as st
 

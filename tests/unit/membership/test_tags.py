@@ -1,7 +1,5 @@
 """Tests of changing a node's tags at runtime, and of how the changes combine with startup options."""
 
-from __future__ import annotations
-
 import pytest
 
 from peernode.protocol.core.effects import MemberChanged

@@ -1,7 +1,5 @@
 """Tests of a replica's upper bound on how far it lags the primary."""
 
-from __future__ import annotations
-
 from math import ceil
 
 from peernode.protocol.core.rows import Entry

@@ -1,7 +1,5 @@
 """Joins and synchronizes a node whose clock is ahead."""
 
-from __future__ import annotations
-
 from peernode.protocol.clock import COUNTER_BITS
 from peernode.protocol.core.effects import Effect, Stage
 from peernode.protocol.replica.messages import Chunk

@@ -1,7 +1,5 @@
 """A leaf, or a member of 1.0, retracts and rewrites its entries with future timestamps, and replicas converge."""
 
-from __future__ import annotations
-
 import tracemalloc
 from collections.abc import Iterator
 

@@ -1,7 +1,5 @@
 """Tests of a node's first sync."""
 
-from __future__ import annotations
-
 from peernode.protocol.core.effects import Stage
 from peernode.protocol.keyspaces.definitions import define
 from peernode.protocol.replica.entry import WireEntry

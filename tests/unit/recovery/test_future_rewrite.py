@@ -1,7 +1,5 @@
 """A clock repair that takes several commits is bounded, and loses nothing to peers, clients or a restart."""
 
-from __future__ import annotations
-
 import pytest
 
 from peernode.protocol.clock import COUNTER_BITS, timestamp_ms

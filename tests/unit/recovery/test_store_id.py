@@ -1,7 +1,5 @@
 """Tests of when a node's store id is kept or replaced, and when it is confirmed so that the node may vote."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from random import Random
 

@@ -1,7 +1,5 @@
 """Tests of `WriteGate`, which delays writes after a start until sequence numbers and clock are known to be safe."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from random import Random
 

@@ -1,7 +1,5 @@
 """A batch of local writes, or of a peer's entries, has the same result as the same entries one by one."""
 
-from __future__ import annotations
-
 import tracemalloc
 from random import Random
 

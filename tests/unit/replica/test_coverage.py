@@ -1,7 +1,5 @@
 """Tests that `Coverage` holds exactly the sequence numbers received, in any order and with gaps."""
 
-from __future__ import annotations
-
 from hypothesis import given
 from hypothesis import strategies as st
 

@@ -1,7 +1,5 @@
 """Tests that the incrementally maintained content digest and live key count always match the disk."""
 
-from __future__ import annotations
-
 import tracemalloc
 from types import SimpleNamespace
 

@@ -1,7 +1,5 @@
 """Tests of entries: version order, wire encoding and hashing."""
 
-from __future__ import annotations
-
 from itertools import combinations, permutations
 
 import msgspec

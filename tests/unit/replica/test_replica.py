@@ -1,7 +1,5 @@
 """Tests of `Replica`: merges converge in any order, and a failed commit has no effect."""
 
-from __future__ import annotations
-
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st

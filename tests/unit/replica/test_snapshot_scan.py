@@ -3,8 +3,6 @@
 A receiver that has merged all chunks can therefore adopt the scan's version vector.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from hypothesis import given

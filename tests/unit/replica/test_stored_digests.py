@@ -1,7 +1,5 @@
 """Tests that a replica knows its digests after a start, and that the scrub still verifies them."""
 
-from __future__ import annotations
-
 from random import Random
 
 import pytest

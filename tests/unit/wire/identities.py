@@ -1,7 +1,5 @@
 """The identity with which the tests of the handshake sign."""
 
-from __future__ import annotations
-
 from peernode.protocol.identity.keys import Ed25519Keys
 from peernode.protocol.types import NodeId
 from peernode.protocol.wire.hello import (

@@ -1,7 +1,5 @@
 """Tests of signed envelopes and the message registry: valid messages round-trip, and all others are rejected."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 import msgspec
@@ -113,7 +111,7 @@ def test_the_largest_fields_pass() -> None:
     assert verify_and_decode(envelope_of(batch, COUNTER_MAX, TIMESTAMP_MAX))[1] == batch
 
 
-NESTED = b"\x91" * 100_000 + b"\xc0"
+NESTED = b"\x91" * 1_000_000 + b"\xc0"  # more levels than the stack holds
 INVALID_ENVELOPES: dict[str, tuple[CloseReason, Callable[[], bytes]]] = {
     "another cluster": (CloseReason.WRONG_CLUSTER, lambda: with_header(cluster_id=bytes(16))),
     "another author": (CloseReason.BAD_SIGNATURE, lambda: with_header(author=BOB.node_id)),

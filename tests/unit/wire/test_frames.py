@@ -1,7 +1,5 @@
 """Tests of frame decoding with fragmented, incomplete, oversized and unknown frames."""
 
-from __future__ import annotations
-
 from itertools import pairwise
 
 import pytest

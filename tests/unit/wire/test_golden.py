@@ -6,8 +6,6 @@ message or version, add a sample and then write only the missing files with
     bin/test tests/unit/wire/test_golden.py --write-golden
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from pathlib import Path
 from typing import NamedTuple

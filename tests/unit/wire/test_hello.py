@@ -1,7 +1,5 @@
 """Tests of the link handshake: authentication, version negotiation and rejection reasons."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 import msgspec

@@ -1,7 +1,5 @@
 """The limit on nesting is exact, whatever formats a message contains."""
 
-from __future__ import annotations
-
 import msgspec
 import pytest
 

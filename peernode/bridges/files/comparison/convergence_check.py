@@ -4,8 +4,6 @@ A stored report can be stale, for example if its bridge is suspended or busy. Ea
 sent a request for confirmation. It responds after examining all changes that it has been notified of.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager
 

@@ -1,7 +1,5 @@
 """The part of a bridge's status report that concerns the SQLite databases in its directory."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from itertools import starmap
 from typing import Any

@@ -1,7 +1,5 @@
 """Reverts the local differences that `peernode files verify` has found, for its option `--repair`."""
 
-from __future__ import annotations
-
 from collections.abc import Collection
 from contextlib import closing
 

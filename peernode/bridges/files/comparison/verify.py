@@ -4,8 +4,6 @@
 running bridge.
 """
 
-from __future__ import annotations
-
 import os
 import sqlite3
 import time

@@ -5,8 +5,6 @@ of every FUSE or network file system, and overlayfs hides the write errors of th
 for the data of all other programs, so it is avoided while they have written much.
 """
 
-from __future__ import annotations
-
 import ctypes
 import os
 import re

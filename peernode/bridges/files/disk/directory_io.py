@@ -4,8 +4,6 @@ Users may write to the directory concurrently. A new file is therefore swapped w
 inspected afterwards. If it does not have the expected content, it is kept next to the new file as a conflict copy.
 """
 
-from __future__ import annotations
-
 import ctypes
 import errno
 import fcntl

@@ -4,8 +4,6 @@ The file alone lacks the commits in its WAL, and is half written while it has a 
 database's name, so it would apply them to any file that takes that name, and corrupt it.
 """
 
-from __future__ import annotations
-
 import errno
 import fcntl
 import os

@@ -4,8 +4,6 @@ While the directory is writable, it also has the set-user-ID and sticky bits. Th
 in the same system call. It lets every process, also after a crash, tell the real mode from a user's `chmod u+w`.
 """
 
-from __future__ import annotations
-
 import os
 import stat
 import threading

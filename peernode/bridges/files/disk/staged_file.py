@@ -1,7 +1,5 @@
 """A large file that is being written, and that gets its name only when it is complete."""
 
-from __future__ import annotations
-
 import errno
 import os
 from collections.abc import Iterable

@@ -5,8 +5,6 @@ it. A link that reaches the inside in another way, such as by an absolute path, 
 modified on the machine that has it.
 """
 
-from __future__ import annotations
-
 import os
 import posixpath
 import stat

@@ -3,8 +3,6 @@
 Creating, deleting or moving a subdirectory triggers a full scan, which also updates the inotify watches.
 """
 
-from __future__ import annotations
-
 import errno
 import os
 import threading
@@ -46,7 +44,7 @@ class FileWatcher:
         self._inotify: INotify | None = None
         try:
             self._inotify = InotifyListener(self._on_events).inotify
-        except (OSError, AttributeError):
+        except OSError, AttributeError:
             self.inotify_error = "inotify is unavailable (check fs.inotify.max_user_instances)"
 
     def walk(self, ignore_rules: IgnoreRules) -> Iterator[tuple[bytes, StatSignature]]:

@@ -16,8 +16,6 @@ modification time: `.evicted` that of the newest header that did not fit, and `.
 pinned file, by the `AgeClock`.
 """
 
-from __future__ import annotations
-
 import math
 import os
 import re

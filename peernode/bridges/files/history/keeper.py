@@ -1,7 +1,5 @@
 """Decides how a running bridge keeps each version that it is about to replace, without waiting for large files."""
 
-from __future__ import annotations
-
 import errno
 import os
 from pathlib import Path

@@ -3,8 +3,6 @@
 A history is named after its directory's path. The file `ID.origin` beside it records which directory that was.
 """
 
-from __future__ import annotations
-
 import json
 import math
 import os

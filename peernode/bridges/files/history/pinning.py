@@ -5,8 +5,6 @@ versions are *pinned* for the start of the current day and of the previous one, 
 have a size limit of their own.
 """
 
-from __future__ import annotations
-
 from ...history_space import PINNED_S
 
 

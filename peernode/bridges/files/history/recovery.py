@@ -1,7 +1,5 @@
 """Chooses versions from a directory's history, and writes them back as new edits: `peernode files recover`."""
 
-from __future__ import annotations
-
 import os
 import time
 from collections import deque

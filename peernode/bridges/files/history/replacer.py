@@ -1,7 +1,5 @@
 """Replaces paths for `files recover` and `files verify --repair`, which may run beside the directory's bridge."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Iterable, Iterator
 from contextlib import ExitStack, closing, contextmanager

@@ -7,8 +7,6 @@ this machine has missed that, the history has a gap, in which `files recover` do
 of these times, so the arrival of a change is recorded too.
 """
 
-from __future__ import annotations
-
 import os
 from contextlib import suppress
 from pathlib import Path

@@ -9,8 +9,6 @@ has another home, that directory is created in this one when the sender is first
 Of any other database, only the WAL and the journal are skipped. See also disk/live_databases.py.
 """
 
-from __future__ import annotations
-
 import os
 import re
 import time

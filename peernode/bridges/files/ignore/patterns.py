@@ -1,7 +1,5 @@
 """Parses the lines of an ignore file as gitignore(5) specifies. Like git, it matches bytes, not characters."""
 
-from __future__ import annotations
-
 import re
 from string import ascii_letters, ascii_lowercase, ascii_uppercase, digits, hexdigits, punctuation
 from typing import NamedTuple

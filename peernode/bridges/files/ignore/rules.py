@@ -1,7 +1,5 @@
 """Decides which paths are neither sent nor written: temporary files, managed databases, and ignore files' matches."""
 
-from __future__ import annotations
-
 import os
 import re
 import stat
@@ -145,7 +143,7 @@ def read_ignore_file(root: Path, path: bytes) -> bytes:
     file = root / os.fsdecode(path)
     try:
         is_file = stat.S_ISREG(file.stat().st_mode)
-    except (FileNotFoundError, NotADirectoryError):
+    except FileNotFoundError, NotADirectoryError:
         return b""
     except OSError:
         if path == IGNORE_FILE:

@@ -5,14 +5,11 @@ merge of that path is abandoned with `TransferPending`. When the transfer is don
 start. Every decision is therefore based on the current file and the current versions, however long the transfer took.
 """
 
-from __future__ import annotations
-
 import math
 import time
 from collections import defaultdict, deque
 from collections.abc import Iterable, Iterator
 from functools import partial
-from typing import TypeVar
 
 from ....client import PeernodeError
 from ....client.blobs import Blobs, BlobState
@@ -36,8 +33,6 @@ from .transfers import (
 
 SUPPORT_CHECK_INTERVAL_S = 1.0
 CHANGED_REASON = "the file changed while it was being read"
-
-TransferT = TypeVar("TransferT", bound=Transfer)
 
 
 class TransferPending(Exception):
@@ -145,7 +140,7 @@ class LargeFiles:
             if local:
                 return self._result(LocalCopy(path, self._directory, local, open_directory)).staged
             return self._result(Download(path, content, open_directory, "saved")).staged
-        except (TransferPending, PeernodeError):
+        except TransferPending, PeernodeError:
             del self._saved[path]
             raise
 
@@ -195,7 +190,7 @@ class LargeFiles:
             parent for path in waiting for parent in parents_of(path) if changed.get(parent) == ()
         }
 
-    def _result(self, wanted: TransferT) -> TransferT:
+    def _result[TransferT: Transfer](self, wanted: TransferT) -> TransferT:
         current = self._transfers.get(wanted.path)
         if not isinstance(current, type(wanted)) or current.goal != wanted.goal:
             self._pools[isinstance(wanted, Upload), wanted.size <= SHORT_TRANSFER_BYTES_MAX].submit(wanted)

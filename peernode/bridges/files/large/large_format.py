@@ -8,8 +8,6 @@ A value that names a blob starts with its reference. The reference doubles as th
 so the value also decodes as a version with a long change id, whose body is a link to an absolute path.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Iterator
 from zlib import crc32

@@ -4,8 +4,6 @@ A transfer changes neither the keyspace nor a synchronized path. It prepares an 
 until the main loop has used it. The number of threads therefore bounds memory, open files and open uploads.
 """
 
-from __future__ import annotations
-
 import os
 import threading
 import time

@@ -3,8 +3,6 @@
 A scheduled reload is persisted, so it survives a restart of the bridge.
 """
 
-from __future__ import annotations
-
 import math
 import os
 import subprocess

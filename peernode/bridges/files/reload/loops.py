@@ -5,8 +5,6 @@ triggered is an echo, if the local command writes too. Repeated echoes are delay
 never dropped, because a person may have saved a file just while the command ran.
 """
 
-from __future__ import annotations
-
 import math
 import os
 import time

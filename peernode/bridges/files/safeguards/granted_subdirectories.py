@@ -4,8 +4,6 @@ On that user's leaves, the subdirectory is the whole synchronized directory. It 
 against deleting all files that root_monitor.py gives the root directory.
 """
 
-from __future__ import annotations
-
 import os
 import stat
 from collections.abc import Iterable

@@ -1,7 +1,5 @@
 """Recognizes files that are missing for another reason than a delete, such as an unmounted volume."""
 
-from __future__ import annotations
-
 import os
 import stat
 from collections.abc import Iterator

@@ -5,8 +5,6 @@ mounts below its directory, and suspends synchronization below any mount point t
 from proc_pid_mountinfo(5), because a bind mount need not have its own device number.
 """
 
-from __future__ import annotations
-
 import ctypes
 import os
 import re

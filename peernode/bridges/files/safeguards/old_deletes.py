@@ -12,8 +12,6 @@ between. A machine whose daemon is in sync with all members resolves that confli
 newer file.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 from contextlib import suppress
 

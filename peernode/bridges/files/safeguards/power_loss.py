@@ -4,8 +4,6 @@ A program that overwrites a file truncates it first. If the power fails before t
 left empty or filled with zeros. The bridge has not seen that edit, and so cannot have synced it.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from zlib import crc32

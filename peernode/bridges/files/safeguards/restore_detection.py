@@ -14,8 +14,6 @@ file is treated as a deliberate rollback. Large files are classified by their si
 absence of new content, so its verdict waits until they have been read.
 """
 
-from __future__ import annotations
-
 import math
 import os
 import stat

@@ -3,8 +3,6 @@
 An unmounted volume is then more likely than a deliberate delete.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Callable
 
@@ -56,7 +54,7 @@ class RootMonitor:
             identity = {"inode": root.stat().st_ino % (1 << 63), "born_ns": birth_time_ns(os.fsencode(root))}
             volume = self._volumes.root_volume_id()
             os.scandir(root).close()
-        except (FileNotFoundError, NotADirectoryError):
+        except FileNotFoundError, NotADirectoryError:
             state_db.set_meta("inode", -1)
             self.pause_reason = pause_message(root, "missing")
             return False

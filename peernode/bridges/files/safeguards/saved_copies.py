@@ -4,8 +4,6 @@ A conflict copy would not be safe: it could bring a deleted secret, such as a re
 under another name.
 """
 
-from __future__ import annotations
-
 import os
 import time
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """Finds the local files, which may be secrets, that a new version of an ignore file would no longer hide."""
 
-from __future__ import annotations
-
 import os
 import stat
 from collections.abc import Iterator

@@ -5,8 +5,6 @@ sender takes one, and a crash or a power cut precedes most damage. The check rea
 its own, so the copy is updated meanwhile.
 """
 
-from __future__ import annotations
-
 import json
 import math
 import shlex

@@ -1,7 +1,5 @@
 """`sql keep FILE --receive-only`: a collector's loop, with one copy whose errors and status are the command's."""
 
-from __future__ import annotations
-
 import math
 import sqlite3
 import threading

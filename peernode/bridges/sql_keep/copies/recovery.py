@@ -1,7 +1,5 @@
 """Writes a state of a replicated SQLite file, from a history or from the cluster, as a new, ordinary database."""
 
-from __future__ import annotations
-
 import os
 import tempfile
 import time

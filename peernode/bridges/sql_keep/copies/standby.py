@@ -5,8 +5,6 @@ it last matched are recorded in the sidecar file `FILE-peernode`. Losing the sid
 backup, but never a missing one.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import sqlite3

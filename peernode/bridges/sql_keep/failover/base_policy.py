@@ -1,7 +1,5 @@
 """Decides when the writer stores its database as a new base image (one blob), and when as one key per page."""
 
-from __future__ import annotations
-
 from ....limits import BASE_IMAGE_CHANGE_BYTES_MIN, BASE_IMAGE_FILE_BYTES_MIN
 from ...main_loop import Bridge
 from ..passive.reader import PassiveFile

@@ -8,8 +8,6 @@ A writer *reserves* its role when a planned stop begins, and gives that up only 
 application has ended or the file is sealed, and everything is published. No standby takes over meanwhile.
 """
 
-from __future__ import annotations
-
 import math
 import sqlite3
 import subprocess
@@ -671,7 +669,7 @@ class SqliteFailover:
         grace_s = self._stop_timeout_s
         try:
             yield child
-        except (Conflict, FileTampered):
+        except Conflict, FileTampered:
             grace_s = 0  # the command's next commit could not be replicated
             raise
         finally:

@@ -4,8 +4,6 @@ A standby's file belongs to `sql keep`. It is in WAL mode, and *sealed*: a flag 
 writes. The writer's file belongs to the application, which chooses its journal mode.
 """
 
-from __future__ import annotations
-
 import os
 import sqlite3
 import time
@@ -35,7 +33,9 @@ READERS_WAIT_S, RETRY_S = 0.25, 0.005
 
 def connect(path: Path) -> sqlite3.Connection:
     """Open an existing database as an ordinary client. This process must have no other connection to it."""
-    connection = sqlite3.connect(f"{path.as_uri()}?mode=rw", BUSY_TIMEOUT_S, isolation_level=None, uri=True)
+    connection = sqlite3.connect(
+        f"{path.as_uri()}?mode=rw", timeout=BUSY_TIMEOUT_S, isolation_level=None, uri=True
+    )
     connection.execute("PRAGMA writable_schema=ON")  # the schema may come from a newer SQLite
     return connection
 

@@ -7,8 +7,6 @@ No lock holds the file still, so the pages of one transfer can come from several
 latest content of every page in which those snapshots differ, before the head names the last of them.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress

@@ -1,7 +1,5 @@
 """The writer's view of the application's file: read as a sender reads it, without a connection."""
 
-from __future__ import annotations
-
 import os
 import time
 from collections.abc import Callable, Iterator

@@ -1,7 +1,5 @@
 """Distinguishes a database file that SQLite has updated from another file, and from an earlier state of itself."""
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 

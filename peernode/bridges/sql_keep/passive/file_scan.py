@@ -1,7 +1,5 @@
 """Computes the page checksums of a database file, at a cost that is mostly one fast hash of its content."""
 
-from __future__ import annotations
-
 import os
 import time
 from array import array
@@ -87,7 +85,7 @@ class FileScan:
             return False
         first, count = index * BLOCK_BYTES // size, BLOCK_BYTES // size
         pages = [block[at : at + size].ljust(size, b"\0") for at in range(0, len(block), size)]
-        checksums = array("Q", map(page_checksum, range(first + 1, first + count + 1), pages))
+        checksums = array("Q", map(page_checksum, range(first + 1, first + count + 1), pages, strict=False))
         if recent is not None:
             earlier = set(self.checksums[first : first + count])
             for checksum, page in zip(checksums, pages, strict=True):

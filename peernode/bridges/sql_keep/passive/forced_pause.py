@@ -4,8 +4,6 @@ The pause is one of SQLite's own locks on the database file. An application with
 without gets `database is locked`. No file is created or changed.
 """
 
-from __future__ import annotations
-
 import fcntl
 import os
 import time

@@ -5,8 +5,6 @@ a rollback journal. A running sender still has the file open, and asks for its l
 the inodes that it has opened, which /proc/locks lists with the locks of all users.
 """
 
-from __future__ import annotations
-
 import fcntl
 import json
 import math

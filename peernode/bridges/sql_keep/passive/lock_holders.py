@@ -4,8 +4,6 @@ Both kinds lock the database without locking its WAL index. Only the first kind 
 /proc shows to root and to the user of the connection. See proc(5).
 """
 
-from __future__ import annotations
-
 import math
 import os
 import re

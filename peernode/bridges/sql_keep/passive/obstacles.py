@@ -1,7 +1,5 @@
 """The reasons why no committed state of a database can be read at present, and their remedies."""
 
-from __future__ import annotations
-
 from enum import Enum
 
 

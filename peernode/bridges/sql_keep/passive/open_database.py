@@ -1,7 +1,5 @@
 """Decides from the locks and the journal of a database whether a writer may have left it half changed."""
 
-from __future__ import annotations
-
 import fcntl
 import os
 import stat

@@ -1,7 +1,5 @@
 """Observes the files of a database without changing them."""
 
-from __future__ import annotations
-
 import fcntl
 import os
 import struct

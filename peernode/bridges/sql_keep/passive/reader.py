@@ -11,8 +11,6 @@ program such as `dd` writes to the file. It is therefore scanned again after a w
 the most recently changed pages are verified after each reset of the WAL. A slow audit finds what remains.
 """
 
-from __future__ import annotations
-
 import os
 import time
 from collections.abc import Callable, Iterable

@@ -1,7 +1,5 @@
 """Keeps the pages that have changed last, because an application is likely to overwrite them before they are sent."""
 
-from __future__ import annotations
-
 RECENT_BYTES_MAX = 4 << 20
 """The size of the changed pages that a sender keeps in memory. It reads the others from the disk again."""
 

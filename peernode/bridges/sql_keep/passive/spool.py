@@ -1,7 +1,5 @@
 """Copies a snapshot's pages aside while they are sent or checked, since no lock protects the originals."""
 
-from __future__ import annotations
-
 import errno
 import os
 from collections.abc import Iterable, Iterator

@@ -4,8 +4,6 @@ A connection would hold a read mark, which keeps SQLite from resetting the WAL a
 Without a read mark, a range of frames is valid only if the first of them still has its salt after all have been read.
 """
 
-from __future__ import annotations
-
 import fcntl
 import os
 import struct

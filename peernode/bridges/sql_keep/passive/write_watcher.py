@@ -5,8 +5,6 @@ which is mapped into memory and so causes no event. Nor does releasing a lock. T
 event, with pauses that double. The longest pause also covers what inotify never reports, such as a new mount.
 """
 
-from __future__ import annotations
-
 import errno
 import os
 import time

@@ -1,7 +1,5 @@
 """Tells `sql keep --send-only` whether its keyspace may have changed, without a request to the daemon."""
 
-from __future__ import annotations
-
 from ....client import Changes, PeernodeError
 from ...main_loop import Bridge
 

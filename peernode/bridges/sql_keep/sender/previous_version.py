@@ -5,8 +5,6 @@ pages that differ from the image are copied to a file. The version is thus alway
 overlaid with that file.
 """
 
-from __future__ import annotations
-
 import json
 import tempfile
 from collections.abc import Iterator

@@ -15,8 +15,6 @@ transaction. A restarted sender stores a new image only if the inherited logs ha
 killed during a write.
 """
 
-from __future__ import annotations
-
 import math
 import zlib
 from collections.abc import Container

@@ -1,7 +1,5 @@
 """The main loop of `sql keep --send-only`, whose role never changes."""
 
-from __future__ import annotations
-
 import os
 import time
 from collections.abc import Iterator

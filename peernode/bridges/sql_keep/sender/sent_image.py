@@ -1,7 +1,5 @@
 """Stores a full copy of a sender's file as a blob, although the application keeps overwriting its pages."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import closing, contextmanager
 from itertools import chain

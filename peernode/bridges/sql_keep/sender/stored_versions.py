@@ -1,7 +1,5 @@
 """Reads the cluster's versions for `sql keep --send-only`, to compare them with its file or to save them."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import contextmanager
 from itertools import chain

@@ -10,8 +10,6 @@ identical files. docs/guide/sqlite-copies.md has the rules for users:
 - After any other change that no sender has watched, the cluster's version is kept as the previous one.
 """
 
-from __future__ import annotations
-
 import math
 import time
 from pathlib import Path

@@ -7,8 +7,6 @@ The record of an image has a checksum for each chunk, which is the XOR of its pa
 page checksums of its file, so it finds the chunks that differ without reading the file or the blob.
 """
 
-from __future__ import annotations
-
 import struct
 from collections.abc import Iterable, Sequence
 from typing import NamedTuple
@@ -48,7 +46,7 @@ def unpack_base(value: bytes) -> BaseImage | None:
         generation, totals = msgpack.unpackb(payload)
         are_numbers = all(isinstance(number, int) for number in (generation, *totals))
         return BaseImage(ref, generation, list(totals)) if ref and are_numbers else None
-    except (ValueError, TypeError):
+    except ValueError, TypeError:
         return None
 
 

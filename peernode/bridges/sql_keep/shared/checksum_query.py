@@ -2,8 +2,6 @@
 reports.
 """
 
-from __future__ import annotations
-
 from contextlib import suppress
 from itertools import takewhile
 

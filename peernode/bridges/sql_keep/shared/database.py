@@ -3,8 +3,6 @@
 This is how a standby or a receive-only copy uses its file. The writer and the sender read theirs through passive/.
 """
 
-from __future__ import annotations
-
 import os
 import sqlite3
 import time

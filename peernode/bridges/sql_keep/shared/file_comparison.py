@@ -1,7 +1,5 @@
 """Compares the rows of a database file with those of the cluster's version, which that file is about to replace."""
 
-from __future__ import annotations
-
 import sqlite3
 from contextlib import closing, suppress
 from pathlib import Path

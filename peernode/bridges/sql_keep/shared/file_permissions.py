@@ -1,7 +1,5 @@
 """Gives a standby the owner and permissions of the writer's file, so that the application can write it."""
 
-from __future__ import annotations
-
 import os
 from contextlib import suppress
 from typing import NamedTuple

@@ -1,7 +1,5 @@
 """Stores all pages of a SQLite file as a blob (a base image), reading only the chunks that the last one lacks."""
 
-from __future__ import annotations
-
 from array import array
 from collections.abc import Iterator
 from contextlib import contextmanager

@@ -3,8 +3,6 @@
 Such a folio has up to 2 MiB, and the kernel treats all of it as dirty when one page changes.
 """
 
-from __future__ import annotations
-
 import os
 
 DROPPED_FILE_BYTES_MAX = 32 << 20

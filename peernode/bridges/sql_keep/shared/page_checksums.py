@@ -5,8 +5,6 @@ change. A set of pages whose file checksum equals that of a head record is a con
 file.
 """
 
-from __future__ import annotations
-
 import struct
 from array import array
 from collections.abc import Callable, Iterator
@@ -196,7 +194,10 @@ def checksums_of(numbers: range, pages: bytes) -> array[int]:
     """Return the checksums of consecutive pages, given their concatenated content."""
     size = len(pages) // len(numbers)
     return array(
-        "Q", map(page_checksum, numbers, [pages[at : at + size] for at in range(0, len(pages), size)])
+        "Q",
+        map(
+            page_checksum, numbers, [pages[at : at + size] for at in range(0, len(pages), size)], strict=False
+        ),
     )
 
 

@@ -4,8 +4,6 @@ One transaction can change a million pages, for which a `set` or `dict` would ta
 allocate arrays for blocks of consecutive pages instead, and iterate in ascending order.
 """
 
-from __future__ import annotations
-
 from array import array
 from collections.abc import Iterable, Iterator
 from itertools import chain, compress, count

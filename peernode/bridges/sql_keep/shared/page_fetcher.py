@@ -5,8 +5,6 @@ has the file checksum of a published version, and each further attempt reads onl
 that have changed.
 """
 
-from __future__ import annotations
-
 from contextlib import closing
 
 from ....client import Changes, PeernodeError

@@ -4,8 +4,6 @@ The pages come in three layers: the base image (a full copy), the stored pages a
 precedence. Content is spooled to disk, and only checksums and positions stay in memory.
 """
 
-from __future__ import annotations
-
 import os
 import tempfile
 import zlib

@@ -4,8 +4,6 @@ The WAL normally lists the changed pages, so a scan costs time in proportion to 
 situations in which it does not, or in which the database file must be checked too.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Iterable, Iterator
 from enum import Enum, auto

@@ -11,8 +11,6 @@ commit with the head. The log is then compacted into `overlay/GENERATION/N`, so 
 obsolete at once.
 """
 
-from __future__ import annotations
-
 import zlib
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import suppress
@@ -256,7 +254,7 @@ def unpack_head(value: bytes) -> FileHead | None:
     try:
         head = FileHead(**msgpack.unpackb(value))
         reigns = tuple(FileSnapshot(*snapshot) for snapshot in head.reigns)
-    except (ValueError, TypeError):
+    except ValueError, TypeError:
         return None
     others = "writer", "reigns", "previous_ms"
     numbers = chain((item for name, item in head._asdict().items() if name not in others), *reigns)

@@ -1,7 +1,5 @@
 """The checks that `sql keep` runs on its database file before it takes a role."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress

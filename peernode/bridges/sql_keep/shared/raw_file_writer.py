@@ -1,7 +1,5 @@
 """Writes a complete database file directly, without SQLite and without a write-ahead log."""
 
-from __future__ import annotations
-
 import fcntl
 import os
 import time
@@ -64,7 +62,7 @@ def fill(path: Path, read: PageReader, count: int) -> None:
     with open_fd(path, os.O_RDWR | os.O_NOFOLLOW) as file:
         try:
             fcntl.lockf(file, fcntl.LOCK_EX | fcntl.LOCK_NB, LOCK_BYTES, LOCK_OFFSET)
-        except (BlockingIOError, PermissionError):
+        except BlockingIOError, PermissionError:
             raise DatabaseBusy(f"another process has locked {path.name}") from None
         if os.fstat(file).st_size:
             raise DatabaseBusy(f"another process has just written to {path.name}")

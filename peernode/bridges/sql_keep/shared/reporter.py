@@ -1,7 +1,5 @@
 """Stores the status report of a `sql keep` process, shows the progress of its transfers, and answers `sql status`."""
 
-from __future__ import annotations
-
 import sqlite3
 import time
 from collections.abc import Callable

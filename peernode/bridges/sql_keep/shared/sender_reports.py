@@ -3,8 +3,6 @@
 The daemons pass them on and measure their age: see features/leaves/sender_reports.py.
 """
 
-from __future__ import annotations
-
 import math
 import threading
 from contextlib import suppress

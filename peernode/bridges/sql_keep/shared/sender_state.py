@@ -8,8 +8,6 @@ already (the *sidecar*, such as `app.db-peernode` for `app.db`), as after `sql r
 in that file.
 """
 
-from __future__ import annotations
-
 import json
 import os
 from contextlib import suppress

@@ -10,8 +10,6 @@ After a restart, an edition names the image of its predecessor again, and inheri
 A sender may lie, so the size of its image bounds everything that its records make a reader allocate or write.
 """
 
-from __future__ import annotations
-
 import zlib
 from array import array
 from base64 import b64decode, b64encode

@@ -9,8 +9,6 @@ it keeps only a resume point, `Bookmark`, and reads each record once. If the res
 the log is decoded from its start.
 """
 
-from __future__ import annotations
-
 import heapq
 import zlib
 from array import array

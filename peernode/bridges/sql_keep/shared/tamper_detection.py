@@ -4,8 +4,6 @@ SQLite does not notice this. It applies the write-ahead log of the old file to t
 mixture of both (sqlite.org/howtocorrupt.html, 1.4 and 2.5).
 """
 
-from __future__ import annotations
-
 import errno
 import mmap
 import os

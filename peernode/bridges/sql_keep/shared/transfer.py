@@ -1,7 +1,5 @@
 """The progress of an operation on many pages, during which `sql keep` must still report its status."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Iterator
 from typing import Literal, NamedTuple
 

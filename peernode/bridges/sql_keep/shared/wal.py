@@ -6,8 +6,6 @@ reader without write permission can get a transient SQLITE_READONLY_RECOVERY or 
 starts during a commit or checkpoint.
 """
 
-from __future__ import annotations
-
 import fcntl
 import mmap
 import os
@@ -113,7 +111,7 @@ class WalFiles:
 
     @property
     def is_replaced(self) -> bool:
-        return not all(map(is_same_file, self._paths, (self._log, self._index)))
+        return not all(map(is_same_file, self._paths, (self._log, self._index), strict=False))
 
     def has_checkpoint_since(self, salt: bytes, checkpointed: int) -> bool:
         """Return whether a checkpoint is running, or has run since the WAL had this salt and checkpointed frames."""
@@ -194,7 +192,7 @@ class WalFiles:
         """Hold SQLite's WAL write lock, and yield the index header. Raises DatabaseBusy if the lock is taken."""
         try:
             fcntl.lockf(self._index, fcntl.LOCK_EX | fcntl.LOCK_NB, 1, WRITE_LOCK)
-        except (BlockingIOError, PermissionError):
+        except BlockingIOError, PermissionError:
             raise DatabaseBusy("another process has a write transaction open on the database") from None
         try:
             yield self.read_index()[0]

@@ -5,10 +5,10 @@ from argparse import ArgumentParser
 from typing import Any
 
 from django.core.management.base import BaseCommand, CommandError
-from django.utils.module_loading import import_string
+from django.tasks import task_backends
 
 from ....client.errors import PeernodeError
-from ...tasks import PACKAGE, TaskBackend
+from ...tasks import TaskBackend
 
 
 class Command(BaseCommand):
@@ -26,7 +26,7 @@ class Command(BaseCommand):
         parser.add_argument("--until-empty", action="store_true", help="exit when no task is left")
 
     def handle(self, *_: object, **options: Any) -> None:
-        backend = import_string(f"{PACKAGE}.task_backends")[options["backend"]]
+        backend = task_backends[options["backend"]]
         if not isinstance(backend, TaskBackend):
             raise CommandError(f"the backend {options['backend']!r} is not peernode.django.TaskBackend")
         try:

@@ -1,7 +1,5 @@
 """The types of the dashboard's answers, for the OpenAPI document. The handlers' docstrings explain the fields."""
 
-from __future__ import annotations
-
 from typing import NotRequired, TypedDict
 
 from ....api.data.collections import ListedMember

@@ -1,7 +1,5 @@
 """The dashboard's static files."""
 
-from __future__ import annotations
-
 from functools import cache
 from importlib.resources import files
 

@@ -4,8 +4,6 @@ A report is an ephemeral key, which disappears with its bridge or its member. Ea
 keeps the last ones in a file of its own. That needs no traffic, and works for bridges of every release.
 """
 
-from __future__ import annotations
-
 from contextlib import suppress
 
 import msgspec

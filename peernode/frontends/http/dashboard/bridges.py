@@ -5,8 +5,6 @@ directory are also asked to confirm their reports, unless the cluster has a mete
 would reach. `equal` needs this confirmation, as in `files status`.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Sequence
 from contextlib import suppress

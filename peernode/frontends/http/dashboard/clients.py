@@ -3,8 +3,6 @@
 Each list covers the ranges that the caller may read. It has `items`, and `more` if a limit has cut it short.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable, Sequence
 from functools import partial

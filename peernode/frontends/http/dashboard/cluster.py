@@ -1,7 +1,5 @@
 """What the dashboard shows of the cluster: this node's view, and the reports of all members."""
 
-from __future__ import annotations
-
 from contextlib import suppress
 from typing import Annotated
 

@@ -1,7 +1,5 @@
 """The parts of the store that the dashboard shows to a caller."""
 
-from __future__ import annotations
-
 from peernode.protocol.access.rights import Level, Permission, Scope
 from peernode.protocol.keyspaces.definitions import DEFAULT_KEYSPACE
 

@@ -1,7 +1,5 @@
 """Finds out whether a `sql sync` bridge lacks changes that this node has, from the watch token in its report."""
 
-from __future__ import annotations
-
 from contextlib import closing, suppress
 from typing import Any
 

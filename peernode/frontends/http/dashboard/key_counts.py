@@ -1,7 +1,5 @@
 """The number of keys in each keyspace of the cluster, from this node's totals and the reports of the others."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping
 from typing import TypedDict
 

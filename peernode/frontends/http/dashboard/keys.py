@@ -3,8 +3,6 @@
 Both are read through API methods, which check the caller's grants and reach the shards of other members.
 """
 
-from __future__ import annotations
-
 import re
 from typing import Annotated, Any
 
@@ -30,7 +28,7 @@ VERSION_FIELDS = 4
 async def prefixes(api: Api, request: HttpRequest) -> Annotated[HttpResponse, PrefixPage]:
     """List one page of the prefixes that are one level below `prefix`. Pass the response's `next` field as `after`
     until it is null, even if a page is empty."""
-    params = params_of(request, "kv.scan") | {"skip_damaged": True}
+    params: dict[str, Any] = params_of(request, "kv.scan") | {"skip_damaged": True}
     parent, after = params.get("prefix", b""), params.get("after")
     children: dict[bytes, None] = {}
     limit, size = 1, 0

@@ -1,7 +1,5 @@
 """What the dashboard shows of the leaves: counts for all of them, and rows for those that matter most."""
 
-from __future__ import annotations
-
 from collections import Counter, defaultdict
 from contextlib import suppress
 from typing import Annotated

@@ -3,8 +3,6 @@
 The keyspaces that belong to one leaf each, such as `till/shop17`, are counted together under a pattern like `till/*`.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Iterable
 from pathlib import PurePath

@@ -1,7 +1,5 @@
 """Writes an audit line for each successful Redis command that needs the level `admin`."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 from ....api.access.control import ClientOrigin

@@ -1,7 +1,5 @@
 """Authenticates a Redis session, as a user or as `default` with the shared password."""
 
-from __future__ import annotations
-
 from hmac import compare_digest
 
 from peernode.protocol.access.rows import DEFAULT_USER

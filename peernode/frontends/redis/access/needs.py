@@ -7,8 +7,6 @@ exceptions, and all commands without keys. Any other command is refused to users
 before the command is routed or queued, so a refusal inside MULTI discards the whole transaction.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable, Iterable, Iterator
 from functools import partial

@@ -4,8 +4,6 @@ A batch is served by the frontend's poll loop like a short-lived client, so it s
 is subject to the same limits, and yields to them between commands.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 
 from peernode.protocol.errors import RequestError

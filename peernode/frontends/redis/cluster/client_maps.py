@@ -9,8 +9,6 @@ The protocol does not identify a client across connections, so all processes wit
 one. If the connections suggest that only some of them know a master, the command is refused once on each connection.
 """
 
-from __future__ import annotations
-
 from collections import OrderedDict
 from collections.abc import Iterable, Mapping
 from typing import NamedTuple

@@ -4,8 +4,6 @@ Replicas are not listed. A member is the primary of some shards and a replica of
 express: clients would take such a member for a replica only, and leave its keys out of their scans.
 """
 
-from __future__ import annotations
-
 from peernode.protocol.keyspaces.definitions import KeyspaceDefinition
 from peernode.protocol.keyspaces.placement import HASH_SLOTS, hash_slot
 

@@ -1,7 +1,5 @@
 """Finds the requests of a Redis client that one member must decide, and refuses them on other replicas of a shard."""
 
-from __future__ import annotations
-
 from peernode.protocol.config import ConditionMode
 
 from ....features.conditional_params import mode_of

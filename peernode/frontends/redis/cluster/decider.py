@@ -4,8 +4,6 @@ The commands that follow in a pipeline travel along, up to the last conditional 
 run are put back, and executed again as if they had just arrived.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from contextlib import suppress
 from functools import partial

@@ -3,10 +3,7 @@
 If a shard is unavailable, the command fails. It never returns a partial result.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
-from typing import TypeVar
 
 import msgspec
 
@@ -19,8 +16,6 @@ from ..database import to_command_error
 from ..resp.encoder import OK, bulk, number
 from .forwarder import ShardClient
 from .shard_commands import Page
-
-T = TypeVar("T")
 
 PARALLEL_SHARDS_MAX = 32
 """How many shards are asked for a page at a time."""
@@ -86,7 +81,7 @@ async def sum_pages(
     return total
 
 
-def decode(reply: bytes, result_type: type[T]) -> T:
+def decode[T](reply: bytes, result_type: type[T]) -> T:
     try:
         return msgspec.msgpack.decode(reply, type=result_type)
     except DECODE_ERRORS:

@@ -7,12 +7,9 @@ If this node has no link to a primary, another replica relays the call. Running 
 shard two primaries, and scripts would lose their atomicity.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable, Mapping
 from functools import partial
-from typing import TypeVar
 
 import msgspec
 import trio
@@ -31,8 +28,6 @@ from ..database import to_command_error
 from ..resp.encoder import CommandError, error
 from ..session import LOGIN_ENDED, RedisSession
 from .messages import BatchResult, Call, CommandBatch, RelayedCall, Service
-
-T = TypeVar("T")
 
 RETRY_DELAY_S = 0.02
 """The interval at which a command asks again whether its shard has an acting primary."""
@@ -54,7 +49,7 @@ class Forwarder:
         self._outbox: list[Callable[[], None]] = []
         self.primary_wait_s = api.node.config.shard_takeover_s + REDIS_PRIMARY_WAIT_S
 
-    async def call_each(
+    async def call_each[T](
         self,
         service: Service,
         params: Mapping[ShardId, object],

@@ -1,7 +1,5 @@
 """The parameters and results of the services through which members forward Redis commands."""
 
-from __future__ import annotations
-
 from typing import Annotated, Literal
 
 import msgspec

@@ -1,7 +1,5 @@
 """Collects consecutive commands of a pipeline into a run, which is forwarded as one batch for each shard."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from contextlib import suppress
 from itertools import islice

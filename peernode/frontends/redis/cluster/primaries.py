@@ -1,7 +1,5 @@
 """Keeps a Redis database open for each shard whose primary this node is."""
 
-from __future__ import annotations
-
 from peernode.protocol.features.sharding.replicas.supervisor import ShardRolesChanged
 from peernode.protocol.keyspaces.placement import ShardId
 

@@ -1,7 +1,5 @@
 """Decides for each request on a sharded database whether it runs here, waits, is redirected or is forwarded."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Iterable, Iterator
 from functools import partial
 from typing import NamedTuple

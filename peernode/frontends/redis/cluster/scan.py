@@ -4,8 +4,6 @@ From its lowest bits up, a cursor consists of the index of a shard, the primary'
 A replica does not recognize the cursor of another one, so the scan of a shard starts over if its primary changes.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Awaitable, Callable
 

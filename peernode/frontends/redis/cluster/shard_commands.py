@@ -5,8 +5,6 @@ commands that span shards, and reply in MessagePack. Those that return a page ta
 which is empty at first. They continue correctly on another replica if the shard moves.
 """
 
-from __future__ import annotations
-
 import msgspec
 
 from peernode.protocol.keyspaces.placement import hash_slot

@@ -4,8 +4,6 @@ The store has no index by hash slot, so both commands scan the slot's shard. The
 clients are served between the pages. As in Redis, a slot that another member serves has no keys.
 """
 
-from __future__ import annotations
-
 from peernode.protocol.features.sharding.replicas.supervisor import placement_of
 from peernode.protocol.keyspaces.definitions import KeyspaceDefinition
 from peernode.protocol.keyspaces.placement import HASH_SLOTS, ShardId

@@ -1,7 +1,5 @@
 """The rules that confine a command, a script or a transaction to one shard."""
 
-from __future__ import annotations
-
 from peernode.protocol.keyspaces.placement import hash_slot
 
 from ....features.sharding.shard_store import ShardStore

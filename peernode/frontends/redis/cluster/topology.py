@@ -1,7 +1,5 @@
 """The shard map as Redis Cluster clients see it: masters with addresses and ranges of hash slots."""
 
-from __future__ import annotations
-
 from peernode.protocol.features.sharding.replicas.shard_map import ShardMap
 from peernode.protocol.features.sharding.replicas.supervisor import placement_of
 from peernode.protocol.keyspaces.definitions import KeyspaceDefinition

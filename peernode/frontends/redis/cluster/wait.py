@@ -1,7 +1,5 @@
 """WAIT on a sharded database: the lowest number of acknowledgements among the shards that the client has written."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from math import ceil
 

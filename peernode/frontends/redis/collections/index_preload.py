@@ -5,8 +5,6 @@ therefore loaded beforehand in slices, between which other clients are served. A
 the request runs, for example for a key that a script does not declare, is loaded within the request's time limit.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable, Iterator
 from functools import lru_cache

@@ -3,12 +3,9 @@
 The size of a reply is checked before the reply is built.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from collections.abc import Collection as Items
 from itertools import islice
-from typing import TypeVar
 
 from peernode.protocol.collections.layout import CollectionKind, name_hash
 
@@ -19,8 +16,6 @@ from ..resp.parser import try_parse_int
 from ..scan_cursors import parse_cursor
 from ..session import RedisSession
 from .collection import CollectionView
-
-T = TypeVar("T")
 
 RANDOM_MEMBERS_MAX = 100_000
 """The maximum size of a random sample that may repeat members (a negative count)."""
@@ -42,7 +37,7 @@ A scan cursor is that number plus one. Cursors are this short because JavaScript
 """
 
 
-def iter_with_budget(session: RedisSession, items: Items[T]) -> Iterable[T]:
+def iter_with_budget[T](session: RedisSession, items: Items[T]) -> Iterable[T]:
     """Iterate over `items`, periodically checking the request's time limit and sending peer keepalives."""
 
     def steps(rest: Iterator[T]) -> Iterator[T]:
@@ -64,7 +59,7 @@ def bulk_array(session: RedisSession, values: Items[bytes], header: bytes = b"")
     return b"".join([header or b"*%d" % len(values), b"\r\n", *parts])
 
 
-def member_pairs(
+def member_pairs[T](
     session: RedisSession,
     names: Sequence[bytes],
     values: Sequence[T],

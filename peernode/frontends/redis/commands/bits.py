@@ -1,7 +1,5 @@
 """GETBIT, SETBIT and BITCOUNT. Bit 0 of a string is the most significant bit of its first byte."""
 
-from __future__ import annotations
-
 from peernode.protocol.limits import VALUE_BYTES_MAX
 
 from ..resp.encoder import SYNTAX_ERROR, ZERO, CommandError, number

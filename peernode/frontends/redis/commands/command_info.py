@@ -1,7 +1,5 @@
 """COMMAND and its subcommands, which describe the entries of the command table to clients."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 
 from ..globs import compile_glob

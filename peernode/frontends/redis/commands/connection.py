@@ -1,7 +1,5 @@
 """Connection management commands: PING, ECHO, AUTH, HELLO, ACL WHOAMI, SELECT, QUIT, RESET and CLIENT."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import replace
 

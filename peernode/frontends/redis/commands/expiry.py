@@ -5,8 +5,6 @@ newer than the value. A node that extends a login session, unaware that another 
 not resurrect it.
 """
 
-from __future__ import annotations
-
 from peernode.protocol.expiry_encoding import TIME_MS_MAX
 
 from ..resp.encoder import ONE, ZERO, CommandError, excerpt, number

@@ -1,7 +1,5 @@
 """The expiry of single fields of a hash: HEXPIRE and related commands. Each replies with one number per field."""
 
-from __future__ import annotations
-
 from ..resp.encoder import CommandError, array, number
 from ..resp.numbers import parse_int
 from ..resp.parser import try_parse_int

@@ -1,7 +1,5 @@
 """Commands on hashes. The expiry of single fields is in field_expiry.py."""
 
-from __future__ import annotations
-
 from peernode.protocol.collections.layout import CollectionKind
 
 from ..collections.collection import CollectionView, add_members

@@ -1,7 +1,5 @@
 """INFO, CONFIG and other commands that describe the server. Most clients send some when they connect."""
 
-from __future__ import annotations
-
 import os
 import sys
 

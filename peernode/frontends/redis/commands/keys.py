@@ -1,7 +1,5 @@
 """Commands on keys of any type."""
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Iterator
 from itertools import chain

@@ -5,8 +5,6 @@ lock has changed in the meantime, the script runs again (optimistic concurrency 
 library therefore work, however they are written.
 """
 
-from __future__ import annotations
-
 from ..resp.encoder import OK, ONE, ZERO, CommandError, bulk, error, number, simple
 from ..resp.numbers import parse_int
 from ..session import RedisSession

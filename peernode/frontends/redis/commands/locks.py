@@ -9,8 +9,6 @@ wrong (see features/locks/lease_tracking.py). The TTL counts only the lease, and
 still renew or release the lock meanwhile, because a takeover would make that compare-and-swap fail.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import partial
 

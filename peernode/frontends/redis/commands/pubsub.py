@@ -7,8 +7,6 @@ sees the written value.
 PUBSUB reports the subscribers of all nodes, except on the Redis Cluster port, whose clients add up the replies.
 """
 
-from __future__ import annotations
-
 from collections.abc import Container
 
 from peernode.protocol.types import NodeId

@@ -1,7 +1,5 @@
 """EVAL, EVALSHA and SCRIPT. Like a transaction, a script is atomic on this node: nothing else runs meanwhile."""
 
-from __future__ import annotations
-
 from functools import partial
 from typing import NamedTuple
 
@@ -12,7 +10,6 @@ from ..access.needs import authorize, is_allowed
 from ..cluster.slots import check_script_call
 from ..globs import compile_glob, literal_prefix
 from ..interfaces import DeferredReply, IncrementalWork
-from ..lua.builtin_scripts import BUILTIN_SCRIPTS, CommandCaller
 from ..lua.process import CHECK_ONLY, CommandCallback
 from ..lua.script_cache import Script, killed_error
 from ..request_budget import RequestStopped
@@ -103,19 +100,11 @@ def execute_as_user(session: RedisSession, invocation: ScriptInvocation, call: C
 
 
 def execute_script(session: RedisSession, invocation: ScriptInvocation, call: CommandCallback) -> bytes:
-    """Run a script in Lua, or run its built-in Python version if Lua is missing. Return the reply."""
-    script, scripts = invocation.script, session.frontend.scripts
-    if scripts.no_lua_reason is None:
-        call = partial(call_or_check, session, call)
-        reply = scripts.lua.run(
-            script.sha, script.text, invocation.keys, invocation.argv, session.protocol, call
-        )
-    elif script.fingerprint in BUILTIN_SCRIPTS:
-        reply = BUILTIN_SCRIPTS[script.fingerprint].run(
-            CommandCaller(call, session.null), invocation.keys, invocation.argv
-        )
-    else:
-        raise CommandError(f"ERR {scripts.no_lua_reason}")
+    """Run a script in Lua, and return the reply."""
+    script, call = invocation.script, partial(call_or_check, session, call)
+    reply = session.frontend.scripts.lua.run(
+        script.sha, script.text, invocation.keys, invocation.argv, session.protocol, call
+    )
     if reason := session.context.budget.reply_size_error(len(reply)):
         raise RequestStopped(reason)
     return reply

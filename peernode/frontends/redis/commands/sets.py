@@ -1,7 +1,5 @@
 """Commands on sets. A member of a set has an empty value."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping, Sequence
 from itertools import chain, filterfalse
 

@@ -1,7 +1,5 @@
 """Commands on strings."""
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 from peernode.protocol.limits import VALUE_BYTES_MAX

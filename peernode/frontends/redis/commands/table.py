@@ -1,7 +1,5 @@
 """The table of all Redis commands. Each command module defines a tuple `COMMANDS` and is listed in `MODULES`."""
 
-from __future__ import annotations
-
 from ..access.audit import with_audit
 from ..session import Command, command_group
 from . import (

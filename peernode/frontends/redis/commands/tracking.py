@@ -1,7 +1,5 @@
 """CLIENT TRACKING, CACHING, TRACKINGINFO and GETREDIR, which control client-side caching."""
 
-from __future__ import annotations
-
 from peernode.protocol.limits import KEY_BYTES_MAX
 
 from ..resp.encoder import OK, SYNTAX_ERROR, CommandError, array, bulk, excerpt, number

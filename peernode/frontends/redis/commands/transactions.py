@@ -4,8 +4,6 @@ A transaction is atomic on this node only. Other nodes receive its writes by rep
 same keys concurrently. WATCH also detects changes that have arrived from other nodes.
 """
 
-from __future__ import annotations
-
 from functools import partial
 
 from ..request_budget import RequestStopped

@@ -1,7 +1,5 @@
 """Redis commands that peernode does not support. Their errors give the reason and an alternative."""
 
-from __future__ import annotations
-
 from ..resp.encoder import CommandError
 from ..session import Command, RedisSession
 

@@ -1,7 +1,5 @@
 """The WAIT command, which blocks a client until enough other nodes have replicated its writes."""
 
-from __future__ import annotations
-
 from peernode.protocol.errors import Outcome
 from peernode.protocol.inputs import WaitForReplicas
 from peernode.protocol.outcomes import CountResult

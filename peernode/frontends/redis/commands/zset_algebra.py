@@ -1,7 +1,5 @@
 """ZUNION, ZINTER and ZDIFF, which combine sorted sets. A plain set counts as a sorted set whose scores are all 1."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 from math import isnan
 from operator import add

@@ -1,7 +1,5 @@
 """Ranges of a sorted set by rank, score or name. They are found by binary search, as ranges of ranks."""
 
-from __future__ import annotations
-
 from bisect import bisect_left, bisect_right
 from collections.abc import Callable, Sequence
 from operator import itemgetter

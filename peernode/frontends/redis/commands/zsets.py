@@ -1,7 +1,5 @@
 """Commands on sorted sets. The value of a member is its score, as the text that Redis replies with."""
 
-from __future__ import annotations
-
 from bisect import bisect_left
 from functools import partial
 from math import isnan

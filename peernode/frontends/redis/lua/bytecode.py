@@ -3,8 +3,6 @@
 The format is that of Lua 5.1's ldump.c. Its integers have this machine's sizes and byte order, without padding.
 """
 
-from __future__ import annotations
-
 import struct
 from io import BytesIO
 from typing import NamedTuple

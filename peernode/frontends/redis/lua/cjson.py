@@ -1,7 +1,5 @@
 """The `cjson` library of Redis scripts: https://www.kyne.com.au/~mark/software/lua-cjson-manual.html."""
 
-from __future__ import annotations
-
 import json
 import re
 from collections.abc import Callable

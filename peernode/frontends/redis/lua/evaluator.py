@@ -12,8 +12,6 @@ Lua's nil, booleans, numbers, strings and tables are None, bool, float, bytes an
 represented by its name, a str.
 """
 
-from __future__ import annotations
-
 import operator
 import re
 from collections.abc import Callable

@@ -4,8 +4,6 @@ Each function exposed to Lua returns a success flag, followed by its results or 
 not even an exception, may leak into Lua.
 """
 
-from __future__ import annotations
-
 import operator
 import re
 import struct

@@ -1,14 +1,11 @@
 """The daemon's side of Lua scripting. Starts the worker process on first use, and again after it has exited."""
 
-from __future__ import annotations
-
 import signal
 import socket
 import subprocess
 import sys
 import time
 from collections.abc import Callable
-from importlib.util import find_spec
 from typing import Any
 
 import msgpack
@@ -39,17 +36,6 @@ CommandCallback = Callable[[list[bytes], int], bytes]
 
 It takes the arguments and the RESP version, and returns the encoded reply.
 """
-
-
-def check_lua_installed() -> str | None:
-    """Return None if the Lua binding lupa is installed, and otherwise a message on how to get it."""
-    if find_spec("lupa") is not None:
-        return None
-    return (
-        "scripts other than those of common lock, cache and rate limit packages need lupa, "
-        "a Lua runtime that is not installed: "
-        f"use Python 3.14 or older, or build it with: {sys.executable} -m pip install lupa"
-    )
 
 
 class LuaRunner:

@@ -1,7 +1,5 @@
 """Compiles the Lua scripts that clients send, and caches them for EVALSHA."""
 
-from __future__ import annotations
-
 import re
 from collections import OrderedDict
 from hashlib import sha1
@@ -9,7 +7,7 @@ from typing import NamedTuple
 
 from ..request_budget import RequestBudget, RequestStopped
 from ..resp.encoder import CommandError, excerpt
-from .process import LuaRunner, check_lua_installed
+from .process import LuaRunner
 
 LOADED_BYTES_MAX = 16 << 20
 LOADED_OVERHEAD_BYTES = 200
@@ -37,21 +35,16 @@ class ScriptCache:
 
     def __init__(self, budget: RequestBudget) -> None:
         self.lua = LuaRunner(budget)
-        self.no_lua_reason = check_lua_installed()
         self._loaded: OrderedDict[tuple[str, bytes], Script] = OrderedDict()
         self._bytes = 0
 
     def load(self, user: str, text: bytes) -> Script:
-        """Compile and cache a script. Raises `CommandError` if it does not compile.
-
-        If Lua is not installed, the script is cached without being compiled.
-        """
+        """Compile and cache a script. Raises `CommandError` if it does not compile."""
         sha = sha1(text).hexdigest().encode()
         if (user, sha) not in self._loaded:
             flags = parse_shebang_flags(text)
             try:
-                if self.no_lua_reason is None:
-                    self.lua.compile(sha, text)
+                self.lua.compile(sha, text)
             except RequestStopped as stopped:
                 raise killed_error(sha, stopped) from None
             self._loaded[user, sha] = Script(sha, text, script_fingerprint(text), b"no-writes" not in flags)

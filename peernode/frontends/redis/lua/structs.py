@@ -4,8 +4,6 @@ The formats are described at https://redis.io/docs/latest/develop/programmabilit
 those of a 64-bit little-endian machine. Each function raises ValueError with the message that the script gets.
 """
 
-from __future__ import annotations
-
 import re
 import struct
 from collections.abc import Iterator
@@ -126,7 +124,7 @@ def _size_at(field: StructField, data: bytes, offset: int, values: list[bytes | 
         return field.size
     try:
         return int(number_argument(values.pop()))
-    except (IndexError, TypeError):
+    except IndexError, TypeError:
         raise ValueError("format 'c0' needs a previous size") from None
 
 

@@ -3,8 +3,6 @@
 The rules are described at https://redis.io/docs/latest/develop/programmability/lua-api/.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from itertools import count, takewhile
 from math import isfinite, isnan

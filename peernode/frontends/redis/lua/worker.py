@@ -3,8 +3,6 @@
 It exits when its socket to the daemon closes, and is killed by SIGPROF when a script has used up its CPU time.
 """
 
-from __future__ import annotations
-
 import re
 import resource
 import signal

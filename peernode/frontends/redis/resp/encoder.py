@@ -1,7 +1,5 @@
 """Encodes the reply types that are identical in RESP2 and RESP3. `RedisSession` encodes those that differ."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 REDIS_VERSION = b"7.4.0"

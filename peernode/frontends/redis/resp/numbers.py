@@ -1,7 +1,5 @@
 """Parses and formats numbers the way Redis does."""
 
-from __future__ import annotations
-
 import re
 from decimal import Decimal
 from fractions import Fraction

@@ -5,8 +5,6 @@ discarded as it arrives, and its request is returned as an `OversizedRequest`. T
 its connection stays usable. The error messages match those of Redis (networking.c: processMultibulkBuffer).
 """
 
-from __future__ import annotations
-
 import re
 from typing import NamedTuple
 
@@ -33,11 +31,7 @@ LENGTHS = {b"%d" % number: number for number in range(2048)}
 SHORT_LINE_BYTES = 8
 MATCH_SHORT_REQUEST = re.compile(rb"\*[1-9]\r\n(?:\$\d{1,3}\r\n[^\r]{0,999}+\r\n){1,9}").match
 """The fast-path matcher for a typical request, which has a few short arguments. The caller splits a match at its
-line ends, and must still verify the declared count and lengths.
-
-The groups in this pattern and in `MATCH_GETS` must not be possessive: Python 3.11.2 would include part of a failed
-repetition in the match.
-"""
+line ends, and must still verify the declared count and lengths."""
 MATCH_GETS = re.compile(rb"(?:\*2\r\n\$3\r\n(?:GET|get)\r\n\$\d{1,3}\r\n[^\r]{1,999}+\r\n){1,128}").match
 """The fast-path matcher for consecutive pipelined GETs, the most frequent requests, of five lines each.
 

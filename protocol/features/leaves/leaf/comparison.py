@@ -9,8 +9,6 @@ or has an earlier write of, unless a purged delete could explain the difference.
 leaf still uploads such rows if they predate the damage, because it may have been disconnected meanwhile.
 """
 
-from __future__ import annotations
-
 from itertools import islice, takewhile
 
 import msgspec

@@ -1,7 +1,5 @@
 """The state that a leaf keeps for its link to a member, and discards when the link closes."""
 
-from __future__ import annotations
-
 from collections import deque
 
 import msgspec

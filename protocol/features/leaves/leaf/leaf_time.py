@@ -10,8 +10,6 @@ is later. Each therefore still wins against the value that it has replaced. Whil
 enough to purge expired values, the leaf purges only those that have expired by its own clock too.
 """
 
-from __future__ import annotations
-
 from ....clock import AHEAD_MAX_MS, COUNTER_BITS, PLAUSIBLE_CLOCK_MIN_MS, floor_at
 from ....core.turn import Turn
 from ....store_wiring import StoreComponents

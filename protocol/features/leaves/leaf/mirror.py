@@ -1,7 +1,5 @@
 """A leaf's replica of its granted keys: applies a member's rows, and erases the rows that are no longer granted."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Callable
 from itertools import islice

@@ -5,8 +5,6 @@ members' origins, so they are never uploaded. A leaf takes a new writer id (line
 order, so a confirmation for one lineage also stands for the earlier ones on this disk.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from itertools import chain, islice, takewhile
 

@@ -9,8 +9,6 @@ tombstone. Sequence numbers mean nothing to another cluster or user. After a mov
 its granted keys, and lists each writable key as refused until it finds the same value there.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 from hashlib import blake2b
 from itertools import islice

@@ -3,8 +3,6 @@
 A write of a value appears as that value. Any other write appears as a description, such as `(deleted)`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import suppress
 from hashlib import blake2b

@@ -5,8 +5,6 @@ writes of a departed writer than the members have, or a member's record of the l
 gone back.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Mapping
 from itertools import islice

@@ -4,8 +4,6 @@ The leaf stores the total of its increments since its start in one row. If that 
 not uploaded may be shown as refused, because a user who repeats the whole would count the rest twice.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 import msgspec

@@ -6,8 +6,6 @@ The member's updates are handled in order. A page is checked only when the rows 
 updates wait for that, so the store is compared in the state that the page describes.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Iterable, Mapping
 from math import inf
@@ -415,7 +413,7 @@ class Uplink(Component):
         if self._state.cluster:
             is_other_cluster = connection.cluster != self._state.cluster
         else:  # a stored state may lack the cluster
-            known = [(node, lineage) for node, lineage, _, _ in self._origins()]
+            known = [(NodeId(node), lineage) for node, lineage, _, _ in self._origins()]
             is_other_cluster = bool(known) and connection.heads.keys().isdisjoint(known)
         self.mirror.set_grants(opened, connection.cluster, is_other_cluster=is_other_cluster)
         self._resupply.begin(turn, opened.horizons or {})

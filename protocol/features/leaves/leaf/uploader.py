@@ -1,7 +1,5 @@
 """Uploads a leaf's outbox to its member, one batch at a time, and acts on the member's verdict about each batch."""
 
-from __future__ import annotations
-
 from math import inf
 
 from ....core.turn import Turn

@@ -6,8 +6,6 @@ stays readable and unsent, and after a restart it is uploaded like any other. To
 number at the end. Either way it then follows later writes, so the deletes among those are parked in turn.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterable
 from itertools import islice

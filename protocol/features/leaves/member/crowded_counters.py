@@ -5,8 +5,6 @@ disk would overwrite a later total. With merging, a concurrent set would not can
 another row.
 """
 
-from __future__ import annotations
-
 from ....core.stored_state import StoredState
 from ....core.turn import Turn
 from ....kv.counters.layout import counter_prefix

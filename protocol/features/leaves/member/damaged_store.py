@@ -6,8 +6,6 @@ while the member may have lost rows whose keys it does not know. leaf/comparison
 A damaged member turns each leaf away once if another member is alive.
 """
 
-from __future__ import annotations
-
 from msgspec.structs import replace
 
 from ....core.completeness import Completeness

@@ -5,8 +5,6 @@ times a second for all leaves together. The rows that it has committed until the
 answer.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Mapping
 from itertools import chain

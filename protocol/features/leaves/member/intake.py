@@ -7,8 +7,6 @@ A row that only changes a TTL or increments a counter depends on an earlier writ
 and lacks it now, the write was deleted, and the row is discarded.
 """
 
-from __future__ import annotations
-
 from contextlib import suppress
 from itertools import islice, takewhile
 

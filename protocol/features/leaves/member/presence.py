@@ -4,8 +4,6 @@ They also reveal two machines with one identity. A link is closed when another s
 earlier start then connects again, both are running, which is impossible on a single machine.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from contextlib import suppress
 from itertools import groupby, islice

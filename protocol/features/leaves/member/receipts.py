@@ -12,8 +12,6 @@ When a leaf loses access, each member deletes its receipts and connection record
 gone, the others merge its receipts into their own, and then delete them.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from ....clock import timestamp_ms

@@ -1,7 +1,5 @@
 """The state of one leaf's link on a member, and the updates that it is sent."""
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Iterable, Mapping
 from typing import NamedTuple

@@ -4,8 +4,6 @@ Work is measured in rows read. After each request, both that leaf and the member
 proportion to the request's cost.
 """
 
-from __future__ import annotations
-
 from heapq import heappop, heappush
 from itertools import count
 from math import inf

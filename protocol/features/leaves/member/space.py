@@ -7,8 +7,6 @@ A blob costs only the chunks that the member has to fetch. A backup writes it on
 references cost their size as far as they exceed `COPIES` times the chunks of their keyspace.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from itertools import filterfalse
 from math import exp, inf

@@ -1,7 +1,5 @@
 """Routes each committed row to the leaves that are granted the key to which it belongs, and to no others."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from itertools import islice
 

@@ -4,8 +4,6 @@ Each start of a leaf writes a row of its own (see kv/conflicts/siblings.py). A m
 starts itself, but a leaf cannot tell which rows were its own, so the member that takes an upload deletes them.
 """
 
-from __future__ import annotations
-
 from ....core.rows import Entry
 from ....core.turn import Turn
 from ....expiry_encoding import EARLIEST_HLC

@@ -1,7 +1,5 @@
 """The errors of requests that could not be routed. They name shards and members, but never keys."""
 
-from __future__ import annotations
-
 from ....errors import RequestError
 from ....limits import FORWARD_BODY_BYTES_MAX
 

@@ -1,7 +1,5 @@
 """The inputs, effects and outcomes through which the shell routes and executes requests for shards."""
 
-from __future__ import annotations
-
 from ....core.effects import Notification
 from ....errors import Outcome
 from ....inputs import Input

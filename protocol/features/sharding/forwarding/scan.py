@@ -1,16 +1,11 @@
 """Merges the pages that the shards of a keyspace return for one scan into a single page in key order."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
-from typing import TypeVar
 
 from ....limits import SCAN_BYTES_MAX
 
 SPARE_KEYS = 8
 SPARE_BYTES = 16 * 1024
-
-T = TypeVar("T")
 
 
 def limit_per_shard(limit: int, shards: int) -> int:
@@ -23,7 +18,7 @@ def bytes_per_shard(shards: int) -> int:
     return min(SCAN_BYTES_MAX, 2 * SCAN_BYTES_MAX // shards + SPARE_BYTES)
 
 
-def merge_pages(
+def merge_pages[T](
     pages: Sequence[tuple[Sequence[T], bytes | None]],
     limit: int,
     key_of: Callable[[T], bytes],

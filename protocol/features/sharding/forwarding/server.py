@@ -1,7 +1,5 @@
 """The serving side of forwarding: holds each request until the local replica may execute it, or rejects it."""
 
-from __future__ import annotations
-
 from collections import OrderedDict, deque
 from itertools import count
 from math import inf

@@ -5,8 +5,6 @@ The stalled node's own shard map does not change, so it would resume as the prim
 It therefore repeats the takeover (replicas/takeover.py) whenever its timers have not run for `PRIMARY_STALL_S`.
 """
 
-from __future__ import annotations
-
 from math import inf
 
 from ....core.turn import Turn

@@ -7,8 +7,6 @@ The replica that gave the response need not wait. However, its member may since 
 from a peer that lags. So a request to the same member carries the vector's issuer head, which identifies the replica.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 from ....keyspaces.placement import ShardId

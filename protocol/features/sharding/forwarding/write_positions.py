@@ -4,8 +4,6 @@ A writer numbers its writes in order, so the last one stands for the earlier one
 of the primary: the new primary may never have received the last writes of the old one.
 """
 
-from __future__ import annotations
-
 from collections.abc import Container
 
 from ....keyspaces.placement import ShardId

@@ -1,7 +1,5 @@
 """Collects the inputs of a plan from the shard map, and stores its results in the root store."""
 
-from __future__ import annotations
-
 from collections import Counter, defaultdict
 from collections.abc import Sequence
 

@@ -4,8 +4,6 @@ The *founders* are the members' stores whose replicas start empty and ready, wit
 disk has a new store id, so it is no founder any more.
 """
 
-from __future__ import annotations
-
 from functools import partial
 from math import inf
 from typing import NamedTuple

@@ -3,8 +3,6 @@
 The node publishes that it is leaving, which makes it ineligible. The planner and the ordinary handoff do the rest.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Mapping
 from math import inf

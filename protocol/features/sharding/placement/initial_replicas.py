@@ -7,8 +7,6 @@ further ones later, as all do after the loss of a member, stays ready.
 A new member with the name of a dead one is assigned that member's replicas at once.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from ....core.completeness import Completeness

@@ -1,7 +1,5 @@
 """Runs planning jobs one at a time and in slices, so that a large plan does not stall the node."""
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable, Generator
 from math import inf

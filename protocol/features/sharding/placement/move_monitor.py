@@ -3,8 +3,6 @@
 Only the receiving member can tell a slow copy from a stuck one, so a sender does not report a reachable receiver.
 """
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 from ....core.component import Component

@@ -4,8 +4,6 @@ The algorithm is greedy and deterministic. It has four phases: add missing repli
 balance replicas by weight, and balance primaries. It is a generator, so that a node can serve requests between steps.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
 

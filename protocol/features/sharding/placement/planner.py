@@ -4,8 +4,6 @@ The reachable eligible member with the lowest id plans a keyspace, provided that
 eligible members. This only avoids needless moves. Two planners at once are safe, since no assignment deletes data.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Mapping
 from math import inf

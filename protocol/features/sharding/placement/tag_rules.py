@@ -1,7 +1,5 @@
 """The text form of the tag rules that restrict which members may hold a keyspace."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 from ....errors import RequestError

@@ -4,8 +4,6 @@ A `DurableAck` that names its sender as the writer is a request. The receiver re
 request is remembered until then, because it may overtake the batch with the writes.
 """
 
-from __future__ import annotations
-
 from ....core.turn import Turn
 from ....replica.messages import DurableAck
 from ....replica.version_vector import VersionVector

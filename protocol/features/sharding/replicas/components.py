@@ -1,7 +1,5 @@
 """The components of one shard replica's store."""
 
-from __future__ import annotations
-
 import msgspec
 
 from ....core.component import Component

@@ -13,8 +13,6 @@ the replica has not seen. After a timeout, the replica therefore becomes ready a
 attempt. This cannot lose a write, because it voids all confirmations.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 
 from ....antientropy.receiver import SyncReceiver

@@ -15,8 +15,6 @@ rebalance then releases it. A copy whose node has a link is also withheld until 
 and holdings.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 
 import msgspec

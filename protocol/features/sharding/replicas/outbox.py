@@ -1,7 +1,5 @@
 """Bundles the messages of all shard replicas, so that a turn costs one signature per peer rather than per shard."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 
 import msgspec

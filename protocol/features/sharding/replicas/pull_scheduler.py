@@ -1,7 +1,5 @@
 """Limits how many shard replicas of a node run a sync session at once, so that a restart does not flood it."""
 
-from __future__ import annotations
-
 from ....antientropy.pull_session import PullControl
 from ....keyspaces.placement import ShardId
 from ....limits import SHARD_PULLS_MAX

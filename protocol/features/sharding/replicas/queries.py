@@ -1,7 +1,5 @@
 """The runtime's read-only access to sharded keyspaces."""
 
-from __future__ import annotations
-
 from collections import Counter
 
 from ....keyspaces.index import Keyspaces

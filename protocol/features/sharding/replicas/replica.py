@@ -9,8 +9,6 @@ A replica writes under a new lineage (writer id) each time that it is opened. It
 that lacks this node's earlier writes, so it cannot know which sequence numbers it has used before.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Iterator
 from functools import partial
 from math import inf

@@ -3,8 +3,6 @@
 A shard's entries are never relayed, so its replicas need links, however many other links a node has.
 """
 
-from __future__ import annotations
-
 from ....core.component import Component
 from ....core.turn import Turn
 from ....membership.topology.overlay import Overlay

@@ -5,8 +5,6 @@ room is dropped. It is tried again when the disk has clearly more room, or after
 shrunk.
 """
 
-from __future__ import annotations
-
 from math import inf
 
 from ....core.disk import DiskView

@@ -4,8 +4,6 @@ The assignment alone never drops a complete replica; only a finished handoff doe
 in the store is the source of truth: a change is staged first, and the running replicas follow once it is durable.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from functools import partial
 from math import inf

@@ -5,8 +5,6 @@ replicas to yield. Each responds with its version vector once it no longer consi
 primary waits until it covers those vectors. The wait is bounded, so during a partition each side has a primary.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from math import inf
 

@@ -5,8 +5,6 @@ handle that is valid for one poll. If a response was lost, the watcher has expir
 replica, the handle is unknown. A new watcher then resumes from the poll's position, as for a client that reconnects.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable
 from functools import partial

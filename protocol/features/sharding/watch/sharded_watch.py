@@ -5,8 +5,6 @@ polling. Long polls wait on all shards at once and return only small results. An
 shards at a time. The memory of a watch therefore does not grow with the number of shards.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Mapping, Sequence
 

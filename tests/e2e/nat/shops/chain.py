@@ -6,8 +6,6 @@ its subject to a file, `systemd-run`, and `pip`, which makes a dummy wheel and i
 processes, but does not lose unsynced writes. tests/platforms/test_shops.py has the real programs and real power cuts.
 """
 
-from __future__ import annotations
-
 import os
 import re
 import shlex

@@ -1,7 +1,5 @@
 """The fixture of a chain of shops."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 import pytest

@@ -1,7 +1,5 @@
 """Waits for what the recipe's health check says."""
 
-from __future__ import annotations
-
 from ....waiting import wait_until
 from ...docs.machines import explained
 from .chain import Box

@@ -1,7 +1,5 @@
 """Waits for the prices to reach the shops."""
 
-from __future__ import annotations
-
 from ....waiting import DEADLINE_S, wait_until
 from .chain import Box, Chain, text_of
 

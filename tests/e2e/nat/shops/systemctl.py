@@ -8,8 +8,6 @@ exits stays down, and no timer fires. It knows `enable`, `disable`, `restart` an
 `Type=oneshot`, whose `OnFailure` it follows. The verbs `boot`, `power-cut` and `list` are its own.
 """
 
-from __future__ import annotations
-
 import ctypes
 import os
 import re

@@ -1,7 +1,5 @@
 """Follows the recipe's words on a test of a backup, and on an upgrade of the distribution."""
 
-from __future__ import annotations
-
 import os
 import re
 import shlex

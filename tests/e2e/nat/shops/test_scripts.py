@@ -1,7 +1,5 @@
 """Runs the scripts of the recipe with mistakes, interruptions and odd tills."""
 
-from __future__ import annotations
-
 import os
 import shlex
 import signal

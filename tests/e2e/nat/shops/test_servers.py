@@ -1,7 +1,5 @@
 """The recipe's second server, and its backups. test_steps.py restores one."""
 
-from __future__ import annotations
-
 import subprocess
 from pathlib import Path
 

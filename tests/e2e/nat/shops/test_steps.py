@@ -1,7 +1,5 @@
 """All steps of the recipe, with an outage and a power cut in between. chain.py says what is a stand-in."""
 
-from __future__ import annotations
-
 import shutil
 import time
 

@@ -10,8 +10,6 @@ The day is the sum of four measured parts, in IP bytes of both directions:
 The first transfer of the till and of the prices is not a part of the day.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Iterator
 from contextlib import contextmanager

@@ -3,8 +3,6 @@
 A copy of the script works below a temporary directory, with shell functions in place of systemd, pip and peernode.
 """
 
-from __future__ import annotations
-
 import itertools
 import shutil
 import subprocess

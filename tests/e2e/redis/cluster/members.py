@@ -1,7 +1,5 @@
 """Starts members with both Redis ports, and places sharded keyspaces on them."""
 
-from __future__ import annotations
-
 from itertools import count
 from typing import NamedTuple
 

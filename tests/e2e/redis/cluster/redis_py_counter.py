@@ -3,8 +3,6 @@
 Arguments: the client class, a port on 127.0.0.1, a Lua script and the keys. Prints `ready` after the first round.
 """
 
-from __future__ import annotations
-
 import select
 import sys
 

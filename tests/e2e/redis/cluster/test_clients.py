@@ -1,7 +1,5 @@
 """redis-py, ioredis, node-redis 4 and Socket.IO on the Redis Cluster port, while the masters change."""
 
-from __future__ import annotations
-
 import os
 from contextlib import ExitStack
 from pathlib import Path

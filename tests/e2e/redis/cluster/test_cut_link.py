@@ -1,7 +1,5 @@
 """Redis commands on a node that has lost only its link to a shard's primary."""
 
-from __future__ import annotations
-
 import pytest
 
 from peernode.frontends.redis.resp.encoder import OK, bulk, number

@@ -1,7 +1,5 @@
 """Both Redis ports on a cluster whose shards do not move."""
 
-from __future__ import annotations
-
 import subprocess
 from collections.abc import Iterator
 from contextlib import closing

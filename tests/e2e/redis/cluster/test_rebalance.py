@@ -1,7 +1,5 @@
 """Stock Redis clients while shards move."""
 
-from __future__ import annotations
-
 import os
 import re
 from contextlib import ExitStack

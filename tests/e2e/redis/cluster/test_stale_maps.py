@@ -1,7 +1,5 @@
 """The commands that a cluster client sends to every master, when it does not know them all."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import ExitStack
 from typing import NamedTuple

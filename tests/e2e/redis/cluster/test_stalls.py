@@ -1,7 +1,5 @@
 """Redis commands on a shard whose primary stalls."""
 
-from __future__ import annotations
-
 import os
 import signal
 

@@ -3,8 +3,6 @@
 python -m tests.e2e.redis.packages.freshness --writes 2000
 """
 
-from __future__ import annotations
-
 import argparse
 import subprocess
 import tempfile

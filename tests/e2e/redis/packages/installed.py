@@ -4,8 +4,6 @@ They are reinstalled when requirements.txt or package.json changes. If installat
 locally and fail in CI.
 """
 
-from __future__ import annotations
-
 import fcntl
 import os
 import shutil

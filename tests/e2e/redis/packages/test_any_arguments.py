@@ -1,7 +1,5 @@
 """Fuzz test: no arguments to a Redis command or to a third-party Lua script may crash a node."""
 
-from __future__ import annotations
-
 from random import Random
 
 import pytest
@@ -72,5 +70,5 @@ def test_random_arguments_do_not_crash_the_node(daemons: Daemons, seed: int) -> 
             request = draw(rng, scripts)
             try:
                 client(*request)
-            except (EOFError, OSError):
+            except EOFError, OSError:
                 pytest.fail(f"request {number} has no answer: {request}\n{node.log.read_text()[-3000:]}")

@@ -1,7 +1,5 @@
 """Runs unmodified Redis libraries that write to one node, read from another, and survive a node failure."""
 
-from __future__ import annotations
-
 import shutil
 import subprocess
 from collections.abc import Iterator

@@ -5,8 +5,6 @@ Each program writes to the first node, reads from the second, and continues afte
     program FIRST_PORT SECOND_PORT DATABASE
 """
 
-from __future__ import annotations
-
 import sys
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """The bugs that the schedules of counters.py must catch."""
 
-from __future__ import annotations
-
 from peernode.protocol.antientropy.reconcile import Reconciler
 from peernode.protocol.core.rows import Entry
 from peernode.protocol.keyspaces.definitions import COUNTERS_KEYSPACE

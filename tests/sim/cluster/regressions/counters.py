@@ -1,7 +1,5 @@
 """Scripted schedules for counters whose tombstones are purged. Each checks the key's final values on the nodes."""
 
-from __future__ import annotations
-
 from peernode.protocol.keyspaces.definitions import COUNTERS_KEYSPACE
 
 from ..checks import require

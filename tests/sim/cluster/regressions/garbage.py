@@ -1,7 +1,5 @@
 """Scripted schedules that leave garbage: expired values, tombstones, counter rows and ephemeral keys."""
 
-from __future__ import annotations
-
 from peernode.protocol.inputs import Put, WriteKeys
 from peernode.protocol.keyspaces.definitions import DEFAULT_KEYSPACE
 

@@ -1,7 +1,5 @@
 """Scripted schedules for replication, restarts and links, in which no tombstone is purged."""
 
-from __future__ import annotations
-
 from functools import partial
 from itertools import combinations
 

@@ -1,7 +1,5 @@
 """Scripted schedules in which a whole machine is rolled back while tombstones are purged."""
 
-from __future__ import annotations
-
 from peernode.protocol.core.rows import RecordRow
 from peernode.protocol.inputs import Put, WaitForHeads
 from peernode.protocol.keyspaces.definitions import DEFAULT_KEYSPACE

@@ -1,7 +1,5 @@
 """The bugs that the schedules of tombstones.py must catch."""
 
-from __future__ import annotations
-
 from functools import partial
 from types import SimpleNamespace
 

@@ -5,8 +5,6 @@ tombstone is *behind the GC horizon*. Its next sync ends with a *manifest*, the 
 holds, and it removes the entries that the manifest omits. test_regressions.py runs the schedules.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from peernode.protocol.core.rows import MetaRow

@@ -5,8 +5,6 @@ entry stranded after a permanent sequence gap is *adopted* under a new sequence 
 of the clients' writes. test_regressions.py runs the schedules.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from peernode.protocol.core.rows import Entry

@@ -1,7 +1,5 @@
 """The bugs that the schedules of write_order.py must catch."""
 
-from __future__ import annotations
-
 from msgspec.structs import replace
 
 from peernode.protocol.antientropy import pre_horizon

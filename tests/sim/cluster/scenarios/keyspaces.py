@@ -7,8 +7,6 @@ They raise a `Violation` in these cases:
 - K3: a node does not learn which keyspaces exist
 """
 
-from __future__ import annotations
-
 from peernode.protocol.inputs import CreateKeyspace, Put
 from peernode.protocol.keyspaces.definitions import LOCKS_KEYSPACE, KeyspaceDefinition, define
 from peernode.protocol.keyspaces.index import Keyspaces

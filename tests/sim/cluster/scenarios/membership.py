@@ -8,8 +8,6 @@ A scenario takes a simulated cluster of any size that is listed for it, and rais
 - V4: a member has any other wrong state
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable, Collection
 from dataclasses import replace

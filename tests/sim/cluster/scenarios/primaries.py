@@ -8,8 +8,6 @@ They raise a `Violation` in these cases:
 - P4: writes do not succeed again in time
 """
 
-from __future__ import annotations
-
 from dataclasses import replace
 from random import Random
 

@@ -1,7 +1,5 @@
 """Failure detector scenarios in which a process is paused while its kernel keeps responding. See membership.py."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 from peernode.protocol.membership.table import MemberState

@@ -7,8 +7,6 @@ In addition to the checks of that oracle:
 - M7: in the end no node stores a value that no client can read any more
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import partial
 

@@ -8,8 +8,6 @@ Each increment adds a different bit, so a counter's value shows which increments
 - K6: a rate-limit counter has a TTL
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from random import Random
 from typing import TYPE_CHECKING

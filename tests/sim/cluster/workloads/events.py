@@ -11,8 +11,6 @@
 For each invariant, test_event_mutants.py has a mutant that violates it.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable
 from functools import partial

@@ -1,7 +1,5 @@
 """The basic key-value workload of a simulation: random puts and deletes."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from functools import partial
 from itertools import groupby

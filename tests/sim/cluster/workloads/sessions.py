@@ -1,7 +1,5 @@
 """Clients that log in, refresh their sessions and log out. key_history.py checks the outcome."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING
 
 from peernode.protocol.core.rows import Entry

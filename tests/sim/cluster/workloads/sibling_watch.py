@@ -1,7 +1,5 @@
 """A client that mirrors a keyspace with siblings through a watch."""
 
-from __future__ import annotations
-
 from peernode.protocol.core.rows import Entry
 from peernode.protocol.kv.watcher import WatchCursor, Watcher
 

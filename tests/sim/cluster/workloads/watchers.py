@@ -7,8 +7,6 @@
 test_watch_mutants.py and regressions/ have the mutants that these checks must catch.
 """
 
-from __future__ import annotations
-
 from random import Random
 from typing import TYPE_CHECKING
 

@@ -4,8 +4,6 @@ An attempt that fails becomes a problem of its copy and is repeated later, so it
 worker thread.
 """
 
-from __future__ import annotations
-
 import math
 import os
 import random

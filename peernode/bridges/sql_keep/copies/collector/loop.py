@@ -1,7 +1,5 @@
 """The main thread of `sql keep DIR --receive-only`: finds and watches the keyspaces, and reports their status."""
 
-from __future__ import annotations
-
 import fcntl
 import json
 import math

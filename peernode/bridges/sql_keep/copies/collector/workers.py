@@ -5,8 +5,6 @@ therefore occupy at most two workers, and one worker is always left for the smal
 open. A further thread checks the copies for damage, one at a time.
 """
 
-from __future__ import annotations
-
 import threading
 import time
 from collections.abc import Callable, Iterable

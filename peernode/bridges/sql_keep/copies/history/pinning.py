@@ -6,8 +6,6 @@ limit of the history, and give way only to a full disk. There are at most two: o
 one that will succeed it. A damaged copy also has its last sound state pinned.
 """
 
-from __future__ import annotations
-
 import errno
 import math
 import os

@@ -1,7 +1,5 @@
 """Finds and rebuilds the past states of a database copy, whether or not `sql keep` and the daemon are running."""
 
-from __future__ import annotations
-
 import os
 import sqlite3
 import tempfile
@@ -65,7 +63,7 @@ def open_history(database: Path, listener: ProgressListener) -> Iterator[History
         file.on_progress = listener
         try:
             read = _snapshot(file, stack)
-        except (FileNotFoundError, FileTampered, sqlite3.OperationalError):
+        except FileNotFoundError, FileTampered, sqlite3.OperationalError:
             file.close()  # `sql keep` may just have replaced the file, as it does for a new page size
             read = _snapshot(file, stack)
         yield HistoryReader(directory, file.checksums, read, settled)

@@ -10,8 +10,6 @@ whenever many pages have been replaced. Earlier states then no longer depend on 
 saved slowly while the application runs. Until that has finished, earlier states may show as lost.
 """
 
-from __future__ import annotations
-
 import math
 import os
 import shutil

@@ -7,8 +7,6 @@ A `Mark` describes a state of the database. Its arrival time is a record of its 
 `ARRIVAL_MAGIC`, and may be missing.
 """
 
-from __future__ import annotations
-
 import struct
 import zlib
 from collections.abc import Iterator

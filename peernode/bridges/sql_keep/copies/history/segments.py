@@ -7,8 +7,6 @@ that segment would, but not before a later state can be a day old. With the suff
 sound state of a damaged copy, and does not expire.
 """
 
-from __future__ import annotations
-
 import os
 import re
 import shutil
