@@ -1,4 +1,4 @@
-"""Removes key names and member tags from the responses to a user whose grants do not allow seeing them.
+"""Removes key names, former values and member tags from the responses to a user whose grants do not cover them.
 
 Diagnostics mention keys in passing, but a grant of `--status` does not include any. A finding is therefore replaced
 by its summary unless it is declared public (see diagnostics/findings.py). The reports of other members are redacted
@@ -12,12 +12,13 @@ import msgspec
 
 from peernode.protocol.access.rights import Level, Permission, Scope
 from peernode.protocol.errors import DECODE_ERRORS
+from peernode.protocol.keyspaces.policies import LWW
 
 from ...activity_reports import LogPage
 from ...api.access.control import Login
 from ...api.access.needs import READ_ALL_KEYS, READ_STATUS
 from ...api.reported_findings import reported_findings
-from ...responses import CaughtUp, Member, NodeFinding, TransactionStatus
+from ...responses import CaughtUp, Conflicts, Member, NodeFinding, TransactionStatus
 from ...text.leaves import PUBLIC_PROBLEMS, Leaf, LeafPage, MemberProblems
 from ..events.requests import EventRequestResponse, ReplyView
 
@@ -113,9 +114,21 @@ def _transaction(login: Login, status: TransactionStatus) -> TransactionStatus:
     return status
 
 
+def _conflicts(login: Login, page: Conflicts) -> Conflicts:
+    """Hide the values that have lost under `lww` from a user who may not write the key, as its history is hidden."""
+    for item in page["items"]:
+        may_write = login.rights.allows(Permission(Level.WRITE, Scope.KEYS, item["keyspace"], item["key"]))
+        if item["policy"] == LWW and not may_write:
+            for sibling in item["siblings"]:
+                if sibling["value"] is not None and not (sibling.get("current") or sibling.get("came_back")):
+                    sibling["value"] = HIDDEN.encode()
+    return page
+
+
 Redaction = Callable[[Login, Any], object]
 
 REDACTIONS: dict[str, Redaction] = {
+    "kv.conflicts": _conflicts,
     "members.list": _members,
     "members.roster": _members,
     "members.reports": visible_reports,

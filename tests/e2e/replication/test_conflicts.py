@@ -13,6 +13,7 @@ from peernode import Conflict, NotFound, PeernodeError
 from peernode.client import Client
 
 from ...waiting import DEADLINE_S, wait_until
+from ..access.users import add_user
 from ..harness.daemons import Daemons, cut, daemons_in
 from ..harness.ordering import await_keyspaces
 
@@ -67,6 +68,20 @@ def put_concurrently(daemons: Daemons, key: str, **keyspace: str) -> None:
         heal(daemons)
         for node in (one, other):
             wait_until(lambda: conflict_values(node).get(key) == {b"a", b"b"})  # noqa: B023
+
+
+def test_only_a_writer_sees_the_value_that_lost(daemons: Daemons) -> None:
+    """Under `lww`, a reader is shown a conflict without the former value. Siblings under `manual` are current."""
+    for key, keyspace in (("own", {}), ("other", {}), ("note", NOTES)):
+        put_concurrently(daemons, key, **keyspace)
+    with daemons.all[0].connect() as owner:
+        password = add_user(owner, "curious", "read --all-keyspaces", "write --keyspace default --prefix own")
+    with Client(owner.path, timeout_s=DEADLINE_S, password=password) as user:
+        assert conflict_values(user) == {
+            "own": {b"a", b"b"},
+            "other": {b"(hidden)", b"b"},
+            "note": {b"a", b"b"},
+        }
 
 
 def value(node: Client, key: str, **keyspace: str) -> bytes | None:
