@@ -164,12 +164,18 @@ class Operations:
         return (now_us - min(times_us)) / 1e6 if times_us else None
 
     @ClientSteps
-    def failed(self) -> Steps[list[FailedJob]]:
-        """Return the jobs that have had all their tries. They stay until `retry` or `purge`."""
+    def failed(self, *, limit: int | None = None) -> Steps[list[FailedJob]]:
+        """Return the jobs that have had all their tries, or the first `limit`. They stay until `retry` or `purge`."""
+        require(limit is None or limit > 0, "`limit` must be positive")
         yield from self._store.prepare()
         jobs: list[FailedJob] = []
-        yield from self._store.visit(FAILED, lambda rows: jobs.extend(map(failed_job, rows)))
-        return jobs
+
+        def add(rows: list[Row]) -> bool:
+            jobs.extend(map(failed_job, rows))
+            return limit is not None and len(jobs) >= limit
+
+        yield from self._store.visit(FAILED, add)
+        return jobs[:limit]
 
     @ClientSteps
     def retry(self, id: str) -> Steps[bool]:

@@ -121,6 +121,9 @@ def test_a_failing_job_ends_in_the_failed_list(queue, node, name, caplog):
     assert (failed_id, tries, error[:16]) == (job_id, 3, "ValueError: ?xxx")
     assert [queue.retry(job_id), queue.retry(job_id)] == [True, False]
     assert (drain(queue), keys_of(node, name)) == ([bytes(2000)], [])
+    queue.put_many(["a", "b", "c"])
+    queue.work(fail, tries=1, until_empty=True)
+    assert len(queue.failed()) == 3 and queue.failed(limit=2) == queue.failed()[:2]
 
 
 def test_once_and_purge(queue, node, name):
