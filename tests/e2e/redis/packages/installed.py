@@ -32,7 +32,7 @@ def commands_in(directory: Path) -> dict[str, tuple[list[str], ...]]:
         "--disable-pip-version-check",
         "--compile" if sys.dont_write_bytecode else "--no-compile",  # most modules are never imported
     ]
-    npm = ["npm", "install", "--silent", "--no-audit", "--no-fund", "--no-package-lock", "--prefix"]
+    npm = ["npm", "install", "--loglevel=error", "--no-audit", "--no-fund", "--no-package-lock", "--prefix"]
     older = [*pip, "--no-deps", "--no-compile", "--target"]
     return {
         "python": (
