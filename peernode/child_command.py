@@ -41,7 +41,8 @@ GRACE_S = 5.0
 """How long a command may take to exit after SIGTERM before it is killed."""
 LEASE_GRACE_S = 0.25
 """The time between SIGTERM and SIGKILL for a failover writer, and for any command whose lease has ended already."""
-WATCHDOG_MESSAGE = struct.Struct("qd")
+WATCHDOG_MESSAGE = struct.Struct("qd24s")
+"""The pid of a command, its deadline, and the tag of its process tree."""
 POLL_S = 0.02
 PROC_DIR = Path("/proc")
 PID_LIMIT = 1 << 22
@@ -318,7 +319,7 @@ def terminate_on_signal(process_tree: ProcessTree) -> Iterator[list[int]]:
             signal.signal(signum, previous_handlers[signum])
 
 
-# Commands run under a lock or a service registration
+# Commands run under a lock, for a job or for a service registration
 
 
 class CommandWatchdog:
@@ -329,10 +330,22 @@ class CommandWatchdog:
 
     def set_deadline(self, until_s: float = math.inf) -> None:
         """Send the watchdog the command's pid, and the `boot_time_s` by which the command must have exited."""
+        tree = self._process_tree
         with suppress(OSError):  # the watchdog has already fired
             self._socket.send(
-                WATCHDOG_MESSAGE.pack(self._process_tree.pid or 0, until_s), socket.MSG_DONTWAIT
+                WATCHDOG_MESSAGE.pack(tree.pid or 0, until_s, tree.tag.encode()), socket.MSG_DONTWAIT
             )
+
+    @contextmanager
+    def guarding(self, process_tree: ProcessTree) -> Iterator[None]:
+        """Have the watchdog terminate another process tree instead, if this process dies during the block."""
+        previous, self._process_tree = self._process_tree, process_tree
+        self.set_deadline()
+        try:
+            yield
+        finally:
+            self._process_tree = previous
+            self.set_deadline()
 
     @property
     def has_fired(self) -> bool:
@@ -386,8 +399,8 @@ def run_watchdog(channel: socket.socket, process_tree: ProcessTree, grace_s: flo
         if not (message := channel.recv(WATCHDOG_MESSAGE.size, socket.MSG_WAITALL)):
             process_tree.terminate(0)
             return
-        pid, lease.until_s = WATCHDOG_MESSAGE.unpack(message)
-        process_tree.pid = pid or None
+        pid, lease.until_s, tag = WATCHDOG_MESSAGE.unpack(message)
+        process_tree.pid, process_tree.tag = pid or None, tag.decode()
     if running_pids(process_tree.tag, process_tree.pid):
         with suppress(OSError):  # the parent has just died
             channel.send(b"!")

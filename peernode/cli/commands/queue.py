@@ -12,7 +12,15 @@ from tempfile import TemporaryFile
 
 import click
 
-from ...child_command import GRACE_S, LEASE_GRACE_S, ProcessTree, check_command, shell_exit_code
+from ...child_command import (
+    GRACE_S,
+    LEASE_GRACE_S,
+    CommandWatchdog,
+    ProcessTree,
+    check_command,
+    shell_exit_code,
+    watchdog_for,
+)
 from ...client import Client, NotFound
 from ...client.jobs.blocking import JobEnded
 from ...client.jobs.layout import DATA_BYTES_MAX, NAME_BYTES_MAX
@@ -86,8 +94,8 @@ def work(
     """Run the command after -- for each job of the queue NAME, one at a time.
 
     CMD receives the job's data on standard input, its id in PEERNODE_JOB, and the number of the try in
-    PEERNODE_ATTEMPT. An exit code other than 0 is a failed try. CMD is terminated if its lease cannot be renewed.
-    SIGTERM lets the current job finish, and Ctrl-C puts it back.
+    PEERNODE_ATTEMPT. An exit code other than 0 is a failed try. CMD is terminated if its lease cannot be renewed,
+    or if this command is killed. SIGTERM lets the current job finish, and Ctrl-C puts it back.
 
     \b
     peernode queue work mail -- ./send-mail.sh
@@ -97,12 +105,12 @@ def work(
     check_command(command)
     context = with_timestamps(context)
     logging.getLogger("peernode").addHandler(NoticeHandler(context))
-    with context.connect_persistent() as node:
+    with watchdog_for(ProcessTree()) as watchdog, context.connect_persistent() as node:
         jobs = node.queue(name, keyspace=keyspace)
         signal.signal(signal.SIGTERM, lambda *_: jobs.stop())
         report_stage(Stage.RUNNING)
         jobs.work(
-            partial(run_command, context, command),
+            partial(run_command, context, command, watchdog),
             lease=lease and lease / 1000,
             tries=tries,
             backoff=backoff / 1000,
@@ -122,20 +130,21 @@ class NoticeHandler(logging.Handler):
         self._output.notice(record.getMessage())
 
 
-def run_command(context: Context, command: list[str], job: Job) -> None:
+def run_command(context: Context, command: list[str], watchdog: CommandWatchdog, job: Job) -> None:
     tree = ProcessTree()
-    with TemporaryFile() as data:
+    with watchdog.guarding(tree), TemporaryFile() as data:
         data.write(job.data)
         data.seek(0)
         child = tree.start(command, {"PEERNODE_JOB": job.id, "PEERNODE_ATTEMPT": job.attempt}, stdin=data)
-    try:
-        while child.returncode is None and job.left_s > 0:
-            with suppress(subprocess.TimeoutExpired):
-                child.wait(min(job.left_s, WAKE_CHECK_S))
-    finally:
-        if (code := child.poll()) is None:
-            tree.terminate(max(LEASE_GRACE_S, min(GRACE_S, job.left_s)))
-            child.poll()
+        watchdog.set_deadline()
+        try:
+            while child.returncode is None and job.left_s > 0:
+                with suppress(subprocess.TimeoutExpired):
+                    child.wait(min(job.left_s, WAKE_CHECK_S))
+        finally:
+            if (code := child.poll()) is None:
+                tree.terminate(max(LEASE_GRACE_S, min(GRACE_S, job.left_s)))
+                child.poll()
     if code != 0:
         outcome = job.interruption if code is None else f"exit code {shell_exit_code(code)}"
         context.output.notice(f"the job {job.id} has failed at attempt {job.attempt}: {outcome}")

@@ -354,3 +354,13 @@ def test_a_full_batch_of_failures_fits_into_its_commits(node):
     finally:
         worker_log.disabled = False
     assert queue.counts() == EMPTY | {"failed": 300}
+
+
+def test_the_command_ends_with_its_killed_worker(daemon, node, name):
+    """The command and its children hold the worker's standard output, so that ends only when all have exited."""
+    node.queue(name).put_many(["quick", "endless"])
+    script = 'read -r job; echo "$job"; [ "$job" = quick ] || { tail -f /dev/null & wait; }'
+    with worker_process(daemon, name, "--", "sh", "-c", script) as worker:
+        assert [worker.stdout.readline(), worker.stdout.readline()] == ["quick\n", "endless\n"]
+        worker.kill()
+        assert worker.communicate(timeout=DEADLINE_S)[0] == ""
