@@ -173,7 +173,7 @@ class Clocks(ScriptedCluster):
         self, hosts: list[Host], skew_ms: int, *, restarts: bool, is_synchronized: bool = False
     ) -> None:
         """Set some clocks, and check meanwhile that the keys of running authors are never gone."""
-        self.checks.remember_expired()
+        self.checks.remember_expired(min(map(self.time_ms, self.nodes)))
         for host in hosts if restarts else ():
             self.crash(host, power=False)
         for host in hosts:
@@ -243,7 +243,7 @@ class Clocks(ScriptedCluster):
             self.set_clocks(hosts, skew_ms, restarts=rng.random() < 0.5, is_synchronized=is_synchronized)
 
 
-@pytest.mark.seeds(100, sample=2, pinned=(58,))
+@pytest.mark.seeds(100, sample=2, pinned=(27, 39, 58))
 def test_random_clocks(seed, monkeypatch):
     """Any clocks are set to any time, with or without restarts. Some runs purge tombstones, or move TTLs slowly."""
     monkeypatch.setattr(ttl_mover, "TTL_MOVE_ROWS_MAX", 3 if seed % 3 == 0 else ttl_mover.TTL_MOVE_ROWS_MAX)
