@@ -34,7 +34,7 @@ def run_examples(heading: str, source: str | Path, target: Path, starts: str = "
         "SOURCE": source,
         "/opt/peernode": target / "opt",
         "/usr/local": target,
-        "python3": sys.executable,
+        "python3.15": sys.executable,
     }
     variables = {
         "UV_TOOL_DIR": f"{target}/tools",
