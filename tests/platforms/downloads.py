@@ -1,6 +1,6 @@
 """Tools, wheels and Debian root directories, which are unpacked into one directory instead of being installed.
 
-They come from the sources with which this machine's apt and pip are configured.
+They come from conda-forge, and from the sources with which this machine's apt and pip are configured.
 """
 
 import hashlib
@@ -13,6 +13,9 @@ from pathlib import Path
 import pytest
 
 from ..e2e.harness.old_releases import ROOT
+
+PYTHON = "3.15"
+"""The version of Python on which these tests run peernode."""
 
 
 class Downloads:
@@ -62,9 +65,12 @@ class Downloads:
 
         def bootstrap(target):
             mirror, programs = debian_mirror(), self.tools("mmdebstrap") / "usr/bin"
+            # mmdebstrap ignores the settings of this machine's apt, whose mirror may be a snapshot.
+            settings = run("apt-config", "dump", "Acquire::Check-Valid-Until").splitlines()
             run(
                 *("unshare", "--mount", "--pid", "--fork", "--kill-child", "--mount-proc"),
                 *("mmdebstrap", "--mode=root", "--skip=check/qemu", "--dpkgopt=force-unsafe-io"),
+                *(f"--aptopt={setting}" for setting in settings),
                 *(*options, suite, target, mirror),
                 env=os.environ | {"PATH": f"{programs}:{os.environ['PATH']}"},
             )

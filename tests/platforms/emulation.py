@@ -1,8 +1,7 @@
-"""Runs Debian 12's Python 3.11 for ARM under qemu's emulation of a single process, without a binfmt handler.
+"""Runs the Python of Debian 14 for ARM under qemu's emulation of a single process, without a binfmt handler.
 
-Its 32-bit build also has a `time_t` of 32 bits. PyPI lacks five wheels for it. httptools, msgpack and msgspec are
-compiled with an unpacked cross compiler. PyNaCl and cffi come from Debian, and are older than the versions that
-peernode declares.
+PyPI lacks five wheels for its 32-bit build. cffi, httptools, msgpack and msgspec are compiled with an unpacked cross
+compiler, and PyNaCl comes from Debian.
 """
 
 import os
@@ -16,9 +15,8 @@ import zipfile
 import pytest
 
 from ..e2e.harness.old_releases import ROOT
-from .downloads import pip, require, run
+from .downloads import PYTHON, pip, require, run
 
-PYTHON = "3.11"
 PINS = dict(re.findall(r"(?m)^([\w-]+)==(\S+)", (ROOT / "bin/requirements.txt").read_text()))
 PLATFORMS = {
     "arm64": ("manylinux_2_34_aarch64", "manylinux_2_28_aarch64", "manylinux2014_aarch64"),
@@ -26,11 +24,19 @@ PLATFORMS = {
 }
 EMULATORS = {"arm64": "qemu-aarch64-static", "armhf": "qemu-arm-static"}
 PACKAGES = {
-    "arm64": ("python3", "libstdc++6"),
-    "armhf": ("python3", "libstdc++6", "libpython3-dev", "libc6-dev", "python3-nacl", "python3-cffi-backend"),
+    "arm64": (f"python{PYTHON}", "libstdc++6"),
+    "armhf": (
+        f"python{PYTHON}",
+        "libstdc++6",
+        f"libpython{PYTHON}-dev",
+        "libc6-dev",
+        "libffi-dev",
+        "python3-nacl",
+    ),
 }
-FROM_DEBIAN = ("cffi", "pynacl")
+FROM_DEBIAN = ("pynacl",)
 COMPILED = {
+    "cffi": {"src/c/_cffi_backend.c": None},
     "httptools": {
         "httptools/parser/parser.c": "vendor/llhttp/src/*.c",
         "httptools/parser/url_parser.c": "vendor/http-parser/http_parser.c",
@@ -49,14 +55,14 @@ def emulated_python(downloads, architecture, program, product):
     """
     if os.uname().machine != "x86_64":
         pytest.skip("the emulators and the cross compiler are chosen for x86-64")
-    root = downloads.debian_root("bookworm", PACKAGES[architecture], architecture=architecture)
+    root = downloads.debian_root("forky", PACKAGES[architecture], architecture=architecture)
     emulator = downloads.tools("qemu-user-static") / "usr/bin" / EMULATORS[architecture]
     prefix = downloads.kept(
         f"python-{architecture}", (root.name, PINS), lambda it: install(downloads, architecture, root, it)
     )
     command = (
         *("env", f"PYTHONHOME={prefix}", f"PYTHONPATH={product}:{prefix}/packages"),
-        *(emulator, "-L", root, "-0", program, root / f"usr/bin/python{PYTHON}"),
+        *(emulator, "-L", root / "usr", "-0", program, root / f"usr/bin/python{PYTHON}"),
     )
     program.write_text(f'#!/bin/sh\nexec {shlex.join(map(str, command))} "$@"\n')
     program.chmod(0o755)
@@ -82,7 +88,6 @@ def cross_compile(downloads, root, name, packages):
     sources = packages.parent / "sources"
     pip("download", "--no-deps", f"--no-binary={name}", "--dest", sources, f"{name}=={PINS[name]}")
     with tarfile.open(sources / f"{name}-{PINS[name]}.tar.gz") as archive:
-        archive.extraction_filter = getattr(tarfile, "data_filter", None)  # Python 3.12 warns without one
         archive.extractall(sources)
     project, tools = sources / f"{name}-{PINS[name]}", cross_compiler(downloads)
     includes = (project, project / "vendor/llhttp/include", project / "vendor/http-parser")
@@ -96,19 +101,25 @@ def cross_compile(downloads, root, name, packages):
                 "-fPIC",
                 "-nostdlib",
                 "-DNDEBUG",
+                "-D_TIME_BITS=64",  # as in Debian 14's own compiler
+                "-D_FILE_OFFSET_BITS=64",
             ),
             *(f"-I{root}/usr/include/{it}" for it in (f"python{PYTHON}", TARGET, "")),
             *(f"-I{it}" for it in includes),
             *(
                 source,
                 *(project.glob(vendored) if vendored else ()),
+                *([root / f"usr/lib/{TARGET}/libffi.so"] if name == "cffi" else []),
                 "-lgcc",
                 "-o",
                 source.with_suffix(".so"),
             ),
             env=os.environ | {"LD_LIBRARY_PATH": f"{tools}/usr/lib/x86_64-linux-gnu"},
         )
-    shutil.copytree(next(it for it in source.parents if it.name == name), packages / name)
+    if name == "cffi":  # its users need only this module, which is in no package
+        shutil.copy(source.with_suffix(".so"), packages)
+    else:
+        shutil.copytree(next(it for it in source.parents if it.name == name), packages / name)
     shutil.rmtree(sources)
 
 

@@ -167,7 +167,7 @@ def test_system_calls_and_times(pythons, work_directory, name) -> None:
 
 
 def test_files(nodes, tmp_path) -> None:
-    """Small and large files reach every node, also one whose time a 32-bit `time_t` cannot hold."""
+    """Small and large files reach every node, also one whose time is after 2038."""
     contents = {f"{name}.{size}": os.urandom(size) for name in nodes for size in (100, 2 << 20)}
     for file, content in contents.items():
         (directory := tmp_path / file.partition(".")[0]).mkdir(exist_ok=True)
