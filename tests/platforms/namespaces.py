@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 
 from ..waiting import DEADLINE_S, wait_until
-from .downloads import attempt, require, run
+from .downloads import PYTHON, attempt, require, run
 
 KINDS = ("--mount", "--pid", "--cgroup", "--ipc", "--uts", "--net")
 PATH = "/usr/local/bin:/usr/sbin:/usr/bin"
@@ -28,23 +28,43 @@ ip link set lo up
 """
 """The script that runs first. `$0` is the directory of unpacked packages."""
 
-FORMER_DEPENDENCIES = ("h11", "pathspec")
-"""What 1.0 needs, and today's code does not."""
+FORMER_DEPENDENCIES = ("h11", "pathspec", "typing_extensions")
+"""What 1.0 needs on Debian's Python, and today's code does not."""
+DEBIAN_PYTHON = "3.13"
+"""The version of `python3` in `debian_root`, which suffices only for 1.0."""
+PYTHON_PREFIX = f"/opt/python{PYTHON}"
 
 
 def debian_root(downloads):
-    """Return Debian 13 with systemd and Python 3.13."""
-    packages = (
-        "systemd systemd-sysv libnss-systemd dbus passwd sudo python3 python3-venv python-is-python3 sqlite3"
-    )
-    return downloads.debian_root("trixie", packages.split(), variant="apt")
+    """Return Debian 13 with systemd, and with conda-forge's Python where the manual puts it."""
+    require("micromamba")
+    packages = "systemd systemd-sysv libnss-systemd dbus passwd sudo python3 python3-venv sqlite3"
+    debian = downloads.debian_root("trixie", packages.split(), variant="apt")
+
+    def add_python(root):
+        run("cp", "--archive", "--link", debian, root)
+        run(
+            *(
+                "micromamba",
+                "create",
+                "-y",
+                "-p",
+                f"{root}{PYTHON_PREFIX}",
+                "--relocate-prefix",
+                PYTHON_PREFIX,
+            ),
+            *("-c", "conda-forge", f"python={PYTHON}"),
+        )
+        (root / f"usr/local/bin/python{PYTHON}").symlink_to(f"{PYTHON_PREFIX}/bin/python{PYTHON}")
+
+    return downloads.kept("root", (debian.name, PYTHON), add_python)
 
 
-def dependency_wheels(downloads, *requirements):
-    """Return the wheels of peernode's dependencies, or of `requirements`, for the Python of `debian_root`."""
+def dependency_wheels(downloads, *requirements, python=PYTHON):
+    """Return the wheels of peernode's dependencies, or of `requirements`, for a Python of `debian_root`."""
     machine = os.uname().machine
     return downloads.wheels(
-        "3.13", [f"manylinux{glibc}_{machine}" for glibc in ("_2_34", "_2_28", "2014")], *requirements
+        python, [f"manylinux{glibc}_{machine}" for glibc in ("_2_34", "_2_28", "2014")], *requirements
     )
 
 

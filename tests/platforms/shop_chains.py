@@ -13,6 +13,7 @@ from ..e2e.harness.old_releases import NoHistory, extract_commit, skip
 from ..e2e.nat.shops.chain import Recipe
 from ..waiting import DEADLINE_S, wait_until
 from .booting import Machine, connect
+from .downloads import PYTHON
 from .namespaces import FORMER_DEPENDENCIES, debian_root, dependency_wheels, unpacked
 
 SERVER_ADDRESS, SHOP_ADDRESS = "192.0.2.1", "192.0.2.2"
@@ -106,7 +107,7 @@ def layers(downloads, tools, work_directory):
         shutil.copytree(former, shutil.copytree(wheels, machine.disk / "wheels"), dirs_exist_ok=True)
         try:
             machine.boot().run(
-                "python3 -m venv /opt/peernode; /opt/peernode/bin/pip install --no-index /wheels/*"
+                f"python{PYTHON} -m venv /opt/peernode; /opt/peernode/bin/pip install --no-index /wheels/*"
             )
         finally:
             machine.kill()

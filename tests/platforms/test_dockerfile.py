@@ -1,6 +1,6 @@
 """The Dockerfile, built and run by podman without a network.
 
-No registry is used. A Debian root with Python 3.13 and the wheels that the build needs stands in for the base image.
+No registry is used. A Debian root with Python and the wheels that the build needs stands in for the base image.
 """
 
 import re
@@ -10,8 +10,17 @@ import pytest
 from ..e2e.harness.old_releases import ROOT
 from ..waiting import wait_until
 from .booted_machines import LUA_CLIENT
-from .downloads import attempt, pip, run
-from .namespaces import KINDS, children_of, debian_root, dependency_wheels, entering, namespaces, unpacked
+from .downloads import PYTHON, attempt, pip, run
+from .namespaces import (
+    KINDS,
+    PYTHON_PREFIX,
+    children_of,
+    debian_root,
+    dependency_wheels,
+    entering,
+    namespaces,
+    unpacked,
+)
 
 DOCKERFILE = ROOT / "docs/deploy/Dockerfile"
 IMAGE = "peernode:local"
@@ -51,19 +60,19 @@ def podman(downloads, work_directory):
 
 def import_base_image(podman, downloads, root, archive):
     [name] = set(re.findall(r"^FROM (\S+)", DOCKERFILE.read_text(), re.MULTILINE))
-    assert name.startswith("python:3.13"), "the stand-in has another version of Python"
+    assert name.startswith(f"python:{PYTHON}"), "the stand-in has another version of Python"
     backend = downloads.kept(
         "hatchling",
-        "3.13",
+        PYTHON,
         lambda target: pip(
-            "download", "--dest", target, "--only-binary=:all:", "--python-version=3.13", "hatchling"
+            "download", "--dest", target, "--only-binary=:all:", f"--python-version={PYTHON}", "hatchling"
         ),
     )
     wheels = (dependency_wheels(downloads), backend)
     contents = [word for directory in wheels for word in ("-C", directory.parent, directory.name)]
     run("tar", "--create", "--file", archive, "-C", root, ".", *contents)
     links = " ".join(f"/{directory.name}" for directory in wheels)
-    variables = ("PATH=/usr/local/bin:/usr/sbin:/usr/bin", "PIP_NO_INDEX=1", f"PIP_FIND_LINKS={links}")
+    variables = (f"PATH={PYTHON_PREFIX}/bin:/usr/sbin:/usr/bin", "PIP_NO_INDEX=1", f"PIP_FIND_LINKS={links}")
     run(*podman, "import", *(f"--change=ENV {variable}" for variable in variables), archive, name)
     archive.unlink()
 

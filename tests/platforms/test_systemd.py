@@ -21,7 +21,7 @@ from .booted_machines import (
     tools,
 )
 from .booting import connect
-from .downloads import pip
+from .downloads import PYTHON, pip
 
 __all__ = ["boot", "layers", "tools"]
 
@@ -111,23 +111,22 @@ def test_a_running_node_gets_a_fixed_user(boot):
 def test_the_webapp_outlives_the_daemons_unit(boot, downloads, wheel):
     """The recipe's shop starts without the daemon, reaches it as another user, and keeps its workers at a stop."""
     machine = boot("hub")
-    version = machine.run("python3 -c 'import sysconfig; print(sysconfig.get_python_version())'").strip()
     wheels = downloads.kept(
         "webapp",
-        version,
+        PYTHON,
         lambda target: pip(
             "download",
             "--dest",
             target,
             "--only-binary=:all:",
-            f"--python-version={version}",
+            f"--python-version={PYTHON}",
             "fastapi",
             "gunicorn",
         ),
     )
     machine.power_off()
     shutil.copytree(wheels, machine.disk / "wheels")
-    machine.boot().run("python3 -m venv /opt/webshop")
+    machine.boot().run(f"python{PYTHON} -m venv /opt/webshop")
     machine.run(f"/opt/webshop/bin/pip install --no-index -f /wheels /wheels/{wheel.name} fastapi gunicorn")
     machine.write("/opt/webshop/webshop.py", (WEBAPP / "webshop.py").read_text())
     install_recipe_file(machine, "webshop.service")
@@ -249,7 +248,8 @@ def test_ten_shutdowns_of_a_failover_writer_lose_nothing(boot, is_daemon_first):
         writer.power_off()
         await_commits(standby)
         told = set((writer.disk / "srv/app.db.told").read_text().split())
-        assert told - set(standby.run("sqlite3 /srv/app.db 'SELECT name FROM entry'").split()) == set()
+        stored = standby.run("sqlite3 -cmd '.timeout 60000' /srv/app.db 'SELECT name FROM entry'")
+        assert told - set(stored.split()) == set()
         print(f"the standby has all {len(told)} commits")
         writer.boot()
         connect(cable)

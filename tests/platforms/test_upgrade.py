@@ -1,7 +1,7 @@
 """The manual's steps take three members and a shop from the newest release to this version and back, under load.
 
-The machines have a real systemd and pip, and are set up with the recipe of that release. The first member is the
-shop's server. The checks of data compare with what the programs of workload.py were told.
+The machines have a real systemd and pip, and are set up with the recipe of that release, on Debian's older Python.
+The first member is the shop's server. The checks of data compare with what the programs of workload.py were told.
 """
 
 import json
@@ -10,6 +10,7 @@ import shutil
 import tempfile
 from collections import Counter
 from contextlib import ExitStack
+from itertools import product
 from pathlib import Path
 
 import pytest
@@ -21,8 +22,8 @@ from ..e2e.nat.shops.chain import SCHEMA, Recipe
 from ..release import NEWEST, VERSIONS
 from ..waiting import DEADLINE_S, wait_until
 from .booting import Machine, connect_to_switch
-from .downloads import build_wheel
-from .namespaces import FORMER_DEPENDENCIES, dependency_wheels
+from .downloads import PYTHON, build_wheel
+from .namespaces import DEBIAN_PYTHON, FORMER_DEPENDENCIES, debian_root, dependency_wheels
 from .shop_chains import (
     AS_TILL,
     INSTALL,
@@ -31,13 +32,12 @@ from .shop_chains import (
     SHOP_ADDRESS,
     TRIAL,
     Chain,
-    layers,
     source_of,
     tools,
     with_version,
 )
 
-__all__ = ["layers", "tools"]
+__all__ = ["tools"]
 
 OLD = VERSIONS[NEWEST]
 ADDRESSES = {"server": SERVER_ADDRESS, "web1": "192.0.2.11", "web2": "192.0.2.12", "box": SHOP_ADDRESS}
@@ -87,6 +87,12 @@ class Company:
             for role in CLIENT_ROLES:
                 member.run(f"systemd-run --unit load-{role} {WORKLOAD} {role}")
 
+    def change_python(self, machine):
+        """Follow the recipe, which installs the running version again."""
+        self.chain.share(wheel_of(OLD))
+        machine.run(with_version("\n".join(self.chain.recipe.commands("6", 2)), OLD))
+        assert machine.run("/opt/peernode/bin/python3 --version").startswith(f"Python {PYTHON}.")
+
     def upgrade_server(self):
         """Follow the recipe, which restarts all services with one command."""
         self.change_prices()
@@ -105,6 +111,8 @@ class Company:
             member.run(handover.replace("NAME", "stock").replace("OTHER", other))
         member.run(f"systemctl stop {SITE_UNIT}")
         member.run("systemctl stop peernode")
+        if version == VERSION:
+            member.run(command_of_steps(f"python{PYTHON} -m venv"))
         member.run(f"/opt/peernode/bin/pip install --force-reinstall {wheel_of(version)}")
         member.run("systemctl start peernode")
         member.await_output(
@@ -212,13 +220,13 @@ class Company:
 
 
 @pytest.fixture
-def company(downloads, tools, layers, wheel, work_directory):
+def company(downloads, tools, wheel, work_directory):
     """Yield machines that run the newest release, under load."""
     with ExitStack() as stack:
         directory = Path(stack.enter_context(tempfile.TemporaryDirectory(dir=work_directory)))
         source = source_of(NEWEST, directory / "source")
         recipe, old_wheel = source / "docs/recipes/shops", build_wheel(source / "dist", source)
-        machines = [Machine(directory / name, tools, layers[1:]) for name in ADDRESSES]
+        machines = [Machine(directory / name, tools, [debian_root(downloads)]) for name in ADDRESSES]
         for machine in machines:
             stack.callback(machine.kill)
             disk = machine.disk
@@ -228,14 +236,12 @@ def company(downloads, tools, layers, wheel, work_directory):
             shutil.copy(
                 Path(__file__).with_name("workload.py"), shutil.copytree(recipe, disk / "usr/local/bin")
             )
-            for requirements in ((), FORMER_DEPENDENCIES):
-                shutil.copytree(
-                    dependency_wheels(downloads, *requirements), disk / "wheels", dirs_exist_ok=True
-                )
-            shutil.copytree(layers[0] / "opt", disk / "opt", symlinks=True)
+            for requirements, python in product(((), FORMER_DEPENDENCIES), (DEBIAN_PYTHON, PYTHON)):
+                wheels = dependency_wheels(downloads, *requirements, python=python)
+                shutil.copytree(wheels, disk / "wheels", dirs_exist_ok=True)
             for file in (wheel, old_wheel):
                 shutil.copy(file, disk / "wheels")
-            machine.boot().run(INSTALL.format(version=OLD))
+            machine.boot().run("python3 -m venv /opt/peernode\n" + INSTALL.format(version=OLD))
             machine.run(
                 "cp -a /opt/peernode /opt/application; mkdir -m 777 /var/log/confirmed; mkdir /srv/site"
             )
@@ -250,6 +256,9 @@ def test_members_and_a_shop_are_upgraded_and_return(company):
     """No step loses anything that a client was told, or leaves an alarm."""
     company.check()
     company.server.run("peernode backup /var/tmp/all.jsonl.gz")
+    for machine in (company.server, company.shop):
+        company.change_python(machine)
+        company.check()
     company.upgrade_server()
     company.check()
     for member in company.members[1:]:
