@@ -9,7 +9,7 @@ It may thus end late but never early, whatever any wall clock shows.
 
 A node whose countdown ends clearly before the expiry *shortens* the expiry to match. It then stores the remaining
 duration in the system keyspace, and does so again when nothing remains. This informs the members that have seen the
-credential later, or were stopped.
+credential later, or were stopped. If one of those has stored its duration first, the node stores its shorter one too.
 """
 
 from collections.abc import Callable
@@ -72,6 +72,8 @@ class CredentialLifetimes(Component):
         """For each credential, the uptime at which its lifetime has certainly passed."""
         self._shared: dict[Validity, int] = {}
         """The least remaining duration that any member has stored for a credential."""
+        self._overstated: set[Validity] = set()
+        """The credentials whose stored duration was clearly longer than this node's, until it stores its own."""
         self._scanned_version, self._scanned_s = -1, -inf
         self._save_at_s = inf
         self._offset_ms = 0
@@ -128,7 +130,7 @@ class CredentialLifetimes(Component):
             for validity, issued_ms in (self._directory.issue_times() | self._tickets(time_ms)).items()
             if len(validity.id) == ID_BYTES and 0 < validity.expires_ms < 2**62 and issued_ms >= 0
         }
-        self._shared = {}
+        known, self._shared = self._shared, {}
         for row in list(self._store.scan(SYSTEM_KEYSPACE, KEY_PREFIX, None, corrupt=[])):
             if row.value is None or len(row.key) != len(KEY_PREFIX) + COUNTDOWN.size:
                 continue
@@ -138,6 +140,10 @@ class CredentialLifetimes(Component):
                 self._shared[validity] = min(left_ms, self._shared.get(validity, left_ms))
             elif validity.expires_ms + TICKET_TTL_MS_MAX < time_ms:
                 self._put(turn, row.key, None)
+        self._overstated &= self._shared.keys()
+        for validity in self._shared.keys() - known.keys():
+            if self._ends[validity] < uptime_ms + self._shared[validity] - SUSPECT_MS:
+                self._overstated.add(validity)
 
     def _shorten(self, now: Instant) -> None:
         self._offset_ms = offset_ms = self._time.time_ms(now) - self._uptime_ms(now)
@@ -149,15 +155,19 @@ class CredentialLifetimes(Component):
     def _share(self, turn: Turn) -> None:
         for validity in self._directory.shortened:
             left_ms = max(0, self._ends[validity] - self._uptime_ms(turn.now))
-            if validity not in self._shared or (self._shared[validity] and not left_ms):
-                self._put(turn, KEY_PREFIX + COUNTDOWN.pack(*validity, left_ms), b"")
+            is_new = validity not in self._shared or validity in self._overstated
+            is_due = is_new or (self._shared[validity] and not left_ms)
+            if is_due and self._put(turn, KEY_PREFIX + COUNTDOWN.pack(*validity, left_ms), b""):
+                self._overstated.discard(validity)
 
-    def _put(self, turn: Turn, key: bytes, value: bytes | None) -> None:
-        """Write a row of the system keyspace, or arrange another scan if this node may not write yet."""
+    def _put(self, turn: Turn, key: bytes, value: bytes | None) -> bool:
+        """Write a row of the system keyspace. If this node may not write yet, arrange a scan and return False."""
         if not self._readiness.is_caught_up(turn):
             self._scanned_version = -1
-        elif not self._replica.is_staged((SYSTEM_KEYSPACE, key)):
+            return False
+        if not self._replica.is_staged((SYSTEM_KEYSPACE, key)):
             self._replica.put(turn, (SYSTEM_KEYSPACE, key), value, 0)
+        return True
 
     def _save(self, turn: Turn) -> None:
         for validity, end_ms in sorted(self._saved.items() ^ self._ends.items()):
