@@ -405,7 +405,11 @@ def parse_command(context: click.Context, words: tuple[str, ...]) -> click.Conte
 
 
 def own_command() -> tuple[str, ...]:
-    return sys.executable, "-P", "-m", "peernode"
+    """Return the command that runs peernode. It outlasts the move of a virtual environment to a newer Python."""
+    python = Path(sys.executable)
+    if sys.prefix != sys.base_prefix and python.name.startswith("python3."):
+        python = python.with_name("python3")
+    return str(python), "-P", "-m", "peernode"
 
 
 def working_directory(context: click.Context) -> str:
