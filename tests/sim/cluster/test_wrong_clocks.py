@@ -141,7 +141,8 @@ class Clocks(ScriptedCluster):
         for key, (author, boot_count, _) in self.ttls.items():
             if author.boot_count == boot_count and not self.ttl_ms(host, key):
                 is_harmless = not self.build_on(host, key) or key.startswith(b"f")  # it adds another field
-                require(is_harmless, f"W4: {host.name} has replaced {key}")
+                has_returned = self.ttl_ms(host, key) > 0  # its moved TTL can arrive before the write is run
+                require(is_harmless or has_returned, f"W4: {host.name} has replaced {key}")
 
     # Clocks
 
@@ -250,7 +251,7 @@ def test_random_clocks(seed, monkeypatch):
     Clocks(2 + seed % 2, seed, GC_AGE_S if seed % 4 > 1 else TOMBSTONE_AGE_S).play(6)
 
 
-@pytest.mark.seeds(50, sample=1)
+@pytest.mark.seeds(50, sample=1, pinned=(45,))
 def test_random_clocks_apart(seed):
     """The author of TTLs is cut off while the other clocks are set, again and again."""
     cluster = Clocks(2 + seed % 2, seed, GC_AGE_S if seed % 4 > 1 else TOMBSTONE_AGE_S)
