@@ -6,10 +6,12 @@ import os
 import re
 import shlex
 import subprocess
+import sys
 
 import pytest
 
 from peernode.cli import unit_files
+from peernode.cli.commands.systemd_unit import own_command
 from peernode.cli.root import run
 from peernode.protocol.identity.tickets import Ticket
 from peernode.system import daemon_registry
@@ -350,3 +352,10 @@ def test_no_recipe_creates_an_account_that_a_dynamic_user_holds():
     created = set(re.findall(r"\b(?:user|group)add (?:-\S+ )*([\w-]+)", text))
     assert "peernode" in dynamic and created
     assert dynamic & created == set()
+
+
+def test_a_unit_names_no_minor_version_of_python(monkeypatch) -> None:
+    """An environment that `python3.15` has made can later be made again with another version."""
+    monkeypatch.setattr(sys, "executable", "/opt/peernode/bin/python3.15")
+    monkeypatch.setattr(sys, "prefix", "/opt/peernode")
+    assert own_command()[0] == "/opt/peernode/bin/python3"
