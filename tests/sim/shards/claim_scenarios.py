@@ -159,10 +159,30 @@ def write_at_lost_primary() -> None:
 def resumed_from_a_snapshot() -> None:
     """The same as `start_from_old_copy`, but the copy includes the running process, which keeps its lineage."""
     start_from_old_copy(resume_snapshot)
+    repaired_while_a_peer_is_down()
+
+
+def repaired_while_a_peer_is_down() -> None:
+    """A resumed node repairs its reused numbers, and pulls from one peer only when no heartbeat repeats its head."""
+    cluster, a, b, c = rolled_back(resume_snapshot)
+    cluster.crash(b)
+    cluster.boot(a)
+    cluster.advance(2)
+    cluster.boot(b)
+    cluster.advance(2)  # soon afterwards, a checkpoint absorbs the old lineage, and hides a wrong head
+    lag = b.node.components.sync_receiver.lag(c.id)
+    require(not (lag.ahead or lag.behind), f"withheld: b is {lag.ahead} ahead of c, and {lag.behind} behind")
+    cluster.settle_claims()
 
 
 def start_from_old_copy(start=lambda cluster, machine: cluster.boot(machine)) -> None:
     """A node starts from a copy and writes. A peer proves the rollback once no heartbeat repeats that head."""
+    cluster, *_ = rolled_back(start)
+    cluster.settle_claims()
+
+
+def rolled_back(start):
+    """Return a cluster and its nodes. c has written on an old copy, and a, which has its lost writes, is down."""
     cluster, a, b, c = started("abc", 2)
     backup = c.disk.copy()
     cluster.crash(b)
@@ -174,7 +194,7 @@ def start_from_old_copy(start=lambda cluster, machine: cluster.boot(machine)) ->
     cluster.advance(3)
     write(cluster, c, ROOT, ROOT)
     cluster.advance(NEWS_S)
-    cluster.settle_claims()
+    return cluster, a, b, c
 
 
 def restored_cluster() -> None:
