@@ -9,14 +9,14 @@ from shlex import quote
 
 import click
 
-from ..client import Client, PeernodeError, find_socket
 from ..system import daemon_registry
+lazy from ..client import Client, PeernodeError, find_socket
 
 TIMEOUT_S = 0.5
 """How long completion waits for the daemon after the user presses TAB."""
 NAMES_MAX = 200
 
-NameQuery = Callable[[Client, click.Context, str], Iterable[str]]
+type NameQuery = Callable[[Client, click.Context, str], Iterable[str]]
 Completer = Callable[[click.Context, click.Parameter, str], list[str]]
 
 

@@ -19,10 +19,7 @@ import click
 from click.core import ParameterSource
 lazy from click.shell_completion import CompletionItem
 
-from ..client import Client, find_socket
-from ..client.connect import connect_with_retry
 from ..client.errors import NoDaemon, TimedOut
-from ..client.transport.reconnect import Patience, StartupWait
 from ..system import daemon_registry
 from ..system.service_manager import Stage, report_stage
 from ..text.duration import AMBIGUOUS, parse_ms
@@ -33,6 +30,9 @@ from .completion import registry_completer
 from .option_help import GlobalOption, in_sections, write_options
 from .output import FORMATS, Output, format_age
 from .waiting import WaitReporter
+lazy from ..client import Client, find_socket
+lazy from ..client.connect import connect_with_retry
+lazy from ..client.transport.reconnect import Patience, StartupWait
 
 DEFAULT_TIMEOUT_S = 5.0
 """The response timeout when --timeout is not given."""

@@ -10,12 +10,12 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
 
-from ..client import Client
 from ..client.errors import PeernodeError, TimedOut
 from ..client.transport.wait_observer import OBSERVER, OBSERVER_S_MAX, WaitObserver
 from ..method_table import METHOD_TABLE
 from ..text.progress import ERASE_LINE
 from .output import Output
+lazy from ..client import Client
 
 NOTICE_AFTER_S = 2.5
 """A shorter wait is not reported. A survey of the members takes 2 s if one of them is down."""

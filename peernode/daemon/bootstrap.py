@@ -16,7 +16,6 @@ from peernode.protocol.identity.keys import NodeKey
 from peernode.protocol.identity.tickets import Ticket, parse
 from peernode.protocol.types import node_text
 
-from ..client import PeernodeError, connect_sync
 from ..client.transport.confinement import check_ticket_cluster
 from ..limits import ISSUER_WAIT_S, JOIN_ATTEMPT_S
 from ..log import Log
@@ -39,6 +38,7 @@ from ..runtime.connection_limit import unauthenticated_max
 from ..runtime.data_dir import DataDir
 from ..runtime.time_and_random import Environment
 from ..system.daemon_registry import Registration, running
+lazy from ..client import PeernodeError, connect_sync
 
 RETRY_MIN_S, RETRY_MAX_S = 0.2, 5.0
 FIRST_WARNING_ATTEMPT = 1

@@ -15,6 +15,7 @@ from pathlib import Path
 from ..limits import DISK_FREE_BYTES_MIN
 from ..system.descriptors import open_fd
 from ..system.disk_usage import disk_usage
+from .file_uri import file_uri
 
 SHARED, PRIVATE = "unix", "unix-excl"
 COPY_ON_WRITE = frozenset({"bcachefs", "btrfs", "f2fs", "nilfs2", "zfs"})
@@ -59,7 +60,7 @@ def file_system_type(directory: Path) -> str:
 
 
 def _connect(path: Path, vfs: str) -> sqlite3.Connection:
-    uri = f"{path.absolute().as_uri()}?vfs={vfs}"
+    uri = f"{file_uri(path)}?vfs={vfs}"
     connection = sqlite3.connect(
         uri, uri=True, isolation_level=None, check_same_thread=False, cached_statements=384
     )

@@ -16,7 +16,7 @@ from peernode.protocol.types import NodeId, node_text
 
 from ...api.api import Api
 from ...api.display_names import name_of
-from ...client.transport.resume_state import BOOT_ORIGIN_PREFIX
+lazy from ...client.transport.resume_state import BOOT_ORIGIN_PREFIX
 
 StreamCursor = tuple[str, int, int]
 """A position in one publisher's event stream: (node name, run, seq).
