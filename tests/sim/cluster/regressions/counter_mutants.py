@@ -5,6 +5,7 @@ from peernode.protocol.core.rows import Entry
 from peernode.protocol.keyspaces.definitions import COUNTERS_KEYSPACE
 from peernode.protocol.kv.counters.layout import shares_in
 from peernode.protocol.kv.counters.reset import CounterReset
+from peernode.protocol.membership.cluster_view import ClusterView
 from peernode.protocol.replica import gc_horizon
 from peernode.protocol.replica.gc_horizon import GcHorizons
 from peernode.protocol.replica.replica import Replica
@@ -19,7 +20,9 @@ def any_node_deletes_counter_rows(patch):
     """A node treats the counter rows of other members as if those members had left."""
 
     def all_have_left(original, *args):
-        original(*args[:-3], overriding(args[-3], has_left=lambda node: True), *args[-2:])
+        original(
+            *(overriding(it, has_left=lambda node: True) if type(it) is ClusterView else it for it in args)
+        )
 
     wrap(patch, CounterReset, "__init__", all_have_left)
 
