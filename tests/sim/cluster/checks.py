@@ -95,9 +95,15 @@ class InvariantChecker:
         scopes = [(entry.origin, entry.keyspace, entry.key), entry.origin]
         for scope in scopes[: 1 if entry.origin in self._had_wrong_clock else 2]:
             seq, hlc = self._last_hlc.get(scope, (0, 0))
-            if entry.seq > seq:
+            if entry.seq > seq and (entry.hlc > hlc or scope != entry.origin or not self._is_moved(entry)):
                 require(entry.hlc > hlc, f"H1: {host.name} stamped {entry.hlc} after {hlc}")
                 self._last_hlc[scope] = (entry.seq, entry.hlc)
+
+    def _is_moved(self, entry: Entry) -> bool:
+        """Return whether `entry` moves the TTL of a run with a wrong clock, and so follows that entry's timestamp."""
+        moved = entry.keyspace, entry.key, entry.node, entry.hlc - 1
+        earlier = (it for it in self._dots.values() if it.origin in self._had_wrong_clock)
+        return bool(entry.refreshes) and moved in ((it.keyspace, it.key, it.node, it.hlc) for it in earlier)
 
     def acknowledged_in_memory(self, entry: Entry) -> None:
         """Record a write that was acknowledged without waiting for the disk.

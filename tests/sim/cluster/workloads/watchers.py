@@ -114,14 +114,10 @@ class Watchers:
 
     def _attach(self, client: WatchClient, host: Host) -> None:
         assert host.node is not None
-        if client.watcher is not None:
+        if client.watcher is not None:  # one that is still waiting does not begin its timeout again
             client.watcher.close()
-        client.host, client.boot_count, client.watcher, client.since_s = (
-            host,
-            host.boot_count,
-            None,
-            self._swarm.now,
-        )
+            client.since_s = self._swarm.now
+        client.host, client.boot_count, client.watcher = host, host.boot_count, None
         host.node.components.change_feed.register(client)  # so that the waiting client is notified of changes
 
     def _read(self, client: WatchClient, messages: int = 1_000_000) -> None:
