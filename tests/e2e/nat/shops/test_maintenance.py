@@ -73,11 +73,16 @@ def test_a_node_survives_a_new_python(tmp_path: Path) -> None:
     """The installation is a link, as after `upgrade-shop`, and has its packages where only the old Python looks."""
     for directory in ("bin", "units", "srv/shared", "opt/peernode.d"):
         (tmp_path / directory).mkdir(parents=True)
-    programs = PROGRAMS | {"python3": f'exec {shlex.quote(sys.executable)} "$@"'}
-    for name in ("systemctl", "sync", "python3"):
+    programs = PROGRAMS | {"python3.15": f'exec {shlex.quote(sys.executable)} "$@"'}
+    for name in ("systemctl", "sync", "python3.15"):
         write_program(tmp_path / "bin" / name, f"#!/bin/sh\nroot={tmp_path}\n{programs[name]}\n")
     write_wheel(tmp_path / "srv/shared/peernode-1.0.0-py3-none-any.whl")
-    variables = {"PATH": f"{tmp_path}/bin:{os.environ['PATH']}", "PIP_NO_INDEX": "1", "PYTHONPATH": ""}
+    variables = {
+        "PATH": f"{tmp_path}/bin:{os.environ['PATH']}",
+        "PIP_NO_INDEX": "1",
+        "PYTHONPATH": "",
+        "TMPDIR": str(tmp_path),
+    }
 
     def run(*commands: str) -> int:
         script = "\n".join(commands).replace("/opt/", f"{tmp_path}/opt/").replace("/srv/", f"{tmp_path}/srv/")
@@ -85,14 +90,16 @@ def test_a_node_survives_a_new_python(tmp_path: Path) -> None:
 
     steps, socket = Recipe().commands("6", 2), tmp_path / "sock"
     service = f"service run --name server --listen 127.0.0.1:0 --socket {socket} >units/peernode.service"
+    restart = steps[-1].rpartition("&& ")[2]
     try:
-        assert run(*steps, f"/opt/peernode/bin/python3 -Pm peernode {service}", steps[-1]) == 0
+        assert run(*steps) == 0
+        assert run(f"/opt/peernode/bin/python3 -Pm peernode {service}", restart) == 0
         with Client(socket, timeout_s=DEADLINE_S) as node:
             node.put("price", "3")
             identity = node.status()["id"]
         link = "mv /opt/peernode /opt/peernode.d/a; ln -s /opt/peernode.d/a /opt/peernode"
         assert run(link, "mv /opt/peernode/lib/python3.* /opt/peernode/lib/python3.0") == 0
-        assert run(steps[-1]) == 1
+        assert run(restart) == 1
         assert run(*steps) == 0
         with Client(socket, timeout_s=DEADLINE_S) as node:
             assert (node.status()["id"], node.get("price").value) == (identity, b"3")
