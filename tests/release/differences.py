@@ -29,6 +29,9 @@ TESTS = {
         "tests/e2e/client/test_near_cache.py::test_cache_is_bypassed_if_the_daemon_lacks_tracking": (
             "it imitates a daemon of 0.x, which clients no longer serve"
         ),
+        "tests/e2e/client/test_python_clients.py::test_responses_match_their_type_hints": (
+            "it takes `peernode.Seen` from an undocumented module; today's test has the same promise"
+        ),
         "tests/e2e/docs/test_readme.py::test_backup": (
             "`del` now also says on stderr that it has kept the value; today's test runs the same page"
         ),
