@@ -116,13 +116,9 @@ class Node:
         self.components.startup_queue.bypass_for_turn(turn)
 
     def savepoint(self, turn: Turn) -> Savepoint:
-        """Mark the point of a turn to which `roll_back` returns."""
+        """Mark the point of a turn to which its writes can be rolled back."""
         self.admit_at_once(turn)
         return Savepoint(turn, self.components.replica)
-
-    def roll_back(self, savepoint: Savepoint) -> None:
-        """Undo the writes since a savepoint of the current turn. Their requests get no response."""
-        self._all.on_rollback(savepoint.turn, savepoint.roll_back())
 
     def on_damage(self) -> None:
         """Scrub all stores at full pace, because the database shows signs of damage. That leads to their repair."""

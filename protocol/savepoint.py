@@ -6,8 +6,8 @@ themselves, so it includes the internal rows that a write adds. As after a faile
 timestamps are not reused.
 
 Between a savepoint and its rollback, the turn may only handle requests that are answered within the turn or with
-its commit, and that change nothing but the replica's own entries. A component that caches staged entries discards
-its cache in `Component.on_rollback`.
+its commit, and that change nothing but the replica's own entries. The caches of collections and counters learn
+of a rollback as of any other change, from the logs in `StagedEntries`.
 """
 
 from .core.rows import Entry, MetaRow
@@ -36,7 +36,7 @@ class Savepoint:
         )
 
     def roll_back(self) -> list[Entry]:
-        """Discard the rows, effects and replies since the savepoint. Returns the discarded entries."""
+        """Discard the rows, effects and replies since the savepoint. Return the discarded entries."""
         turn, commit = self.turn, self._replica.commits.open
         rows, effects, after_commit = self._turn_lengths
         del turn.rows[rows:], turn.effects[effects:], turn.after_commit[after_commit:]
@@ -74,7 +74,7 @@ class Savepoint:
             if (full_key := (entry.keyspace, entry.key)) in newest
         }
         dropped = {entry for commit in commits for entry in commit.dropped}
-        replica.staging.release(list(newest.values()))
+        replica.staging.discard(list(newest.values()))
         for entry in earlier.values():
             if entry not in dropped:
                 replica.staging.add(entry)

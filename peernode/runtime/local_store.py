@@ -4,7 +4,6 @@ Access is synchronous, so that a request can read its own writes and be rolled b
 """
 
 from collections.abc import Callable
-from functools import partial
 from typing import Protocol
 
 from peernode.protocol.core.effects import Reply
@@ -101,10 +100,10 @@ class LocalStore:
         """Prevent the writes of the current batch from being deferred, because the caller reads them back at once."""
         self._components.startup_queue.bypass_for_turn(self._open_turn())
 
-    def savepoint(self) -> Callable[[], None]:
+    def savepoint(self) -> Callable[[], object]:
         """Return a function that undoes the store's writes from now on. It is valid until the batch ends."""
         assert self._owner.is_batching
-        return partial(self._core.roll_back, self._core.savepoint(self._open_turn()))
+        return self._core.savepoint(self._open_turn()).roll_back
 
     def _open_turn(self) -> Turn:
         return self._owner.open_turn()

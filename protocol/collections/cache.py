@@ -209,11 +209,6 @@ class CollectionCache(Component):
         if self._replica.staging.changed_members:
             self._apply_changes()
 
-    def on_rollback(self, turn: Turn, discarded: list[Entry]) -> None:
-        self._replica.staging.changed_members += [
-            entry.key for entry in discarded if entry.keyspace == MEMBERS_KEYSPACE
-        ]
-
     def on_commit_failed(self, turn: Turn, error: RequestError) -> None:
         self._views.clear()
         self._absent.clear()

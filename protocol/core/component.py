@@ -9,7 +9,6 @@ from typing import TYPE_CHECKING, Any
 
 from ..errors import RequestError
 from ..types import CommitNumber, LinkId, NodeId, Payload
-from .rows import Entry
 from .turn import Turn
 
 if TYPE_CHECKING:
@@ -62,9 +61,6 @@ class Component:
 
     def on_commit_failed(self, turn: Turn, error: RequestError) -> None:
         """Called when the disk is full. All staged rows that were not yet reported durable are lost."""
-
-    def on_rollback(self, turn: Turn, discarded: list[Entry]) -> None:
-        """Called when a savepoint rollback discards entries of this turn. Drop any state derived from them."""
 
     def end_turn(self, turn: Turn) -> None:
         """Stage the rows and send the messages that accumulated in this turn. No decisions follow this call."""

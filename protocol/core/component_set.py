@@ -40,7 +40,6 @@ class ComponentSet:
         self.on_heartbeat = _broadcast(order, Component.on_heartbeat)
         self.on_durable = _broadcast(order, Component.on_durable)
         self.on_commit_failed = _broadcast(order, Component.on_commit_failed)
-        self.on_rollback = _broadcast(order, Component.on_rollback)
         self.end_turn = _broadcast(reversed(order), Component.end_turn)
 
     def deadline_s(self, latest_s: float) -> float:

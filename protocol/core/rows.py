@@ -62,6 +62,14 @@ class Entry(msgspec.Struct, Lifetime, frozen=True, gc=False):
         return 0 < self.refreshed_hlc < self.hlc and not self.is_weak
 
     @property
+    def is_recovered(self) -> bool:
+        """Whether this is a backup's copy of a decided write with the timestamp `refreshes`, and stands for it.
+
+        See features/conditions/drafts.py. A refresh that changes a TTL has a source.
+        """
+        return self.hlc == self.refreshes + 1 and not self.source
+
+    @property
     def rank(self) -> tuple[int, bool, int, bytes, int, int]:
         """The last-write-wins sort key, a total order over all entries. The larger rank wins.
 

@@ -131,7 +131,7 @@ def _resolve(
         return False
     if current is None or (entry.is_lifted and entry.write_hlc > current.write_hlc):
         replica.new_writes.record(entry)
-    if current is None or _supersedes(replica, turn, entry, current):
+    if current is None or supersedes(replica, turn, entry, current):
         return True
     turn.emit(EntrySuperseded(entry, current))
     for observer in replica.observers.outranked:
@@ -141,7 +141,7 @@ def _resolve(
     return False
 
 
-def _supersedes(replica: MergeTarget, turn: Turn, entry: Entry, other: Entry) -> bool:
+def supersedes(replica: MergeTarget, turn: Turn, entry: Entry, other: Entry) -> bool:
     """Return whether `entry` replaces `other`, an entry of the same key.
 
     The higher rank wins, with two exceptions. A retracted entry loses against any that is not retracted. An old

@@ -113,10 +113,19 @@ class StagedEntries:
         if staged := self.by_full_key.get(full_key):
             self.release([staged])
         self.dropped[full_key] = number
-        if full_key[0] == MEMBERS_KEYSPACE:
-            self.changed_members.append(full_key[1])
-        elif full_key[0] == COUNTERS_KEYSPACE:
-            self._log_counter_row(full_key[1])
+        self._log_change(*full_key)
+
+    def discard(self, entries: list[Entry]) -> None:
+        """Unstage entries that will not be stored."""
+        self.release(entries)
+        for entry in entries:
+            self._log_change(entry.keyspace, entry.key)
+
+    def _log_change(self, keyspace: int, key: bytes) -> None:
+        if keyspace == MEMBERS_KEYSPACE:
+            self.changed_members.append(key)
+        elif keyspace == COUNTERS_KEYSPACE:
+            self._log_counter_row(key)
 
     def _log_counter_row(self, key: bytes) -> None:
         if (changed := self.changed_counters.get(key[:GROUP_PREFIX_BYTES])) is not None:

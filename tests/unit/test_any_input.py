@@ -25,7 +25,8 @@ from peernode.protocol.errors import CloseReason
 from peernode.protocol.features.blobs.rules import NeedLinks
 from peernode.protocol.features.claims.overrides import AcknowledgeDamage
 from peernode.protocol.features.claims.survey import SurveyStores
-from peernode.protocol.features.conditions.inputs import ConditionExecuted, ConfirmDecisions, Decide
+from peernode.protocol.features.conditions.inputs import ConditionExecuted, Decide
+from peernode.protocol.features.conditions.messages import Fate
 from peernode.protocol.features.events.bus import Publish, PublishLocal, Unsubscribe
 from peernode.protocol.features.events.deliveries import SendBid
 from peernode.protocol.features.events.messages import Answer, PermitRequest
@@ -281,8 +282,7 @@ INPUTS: dict[type[Input], st.SearchStrategy[Input]] = {
         RouteRequest, ref, shards, some_keys, st.booleans(), st.booleans(), st.booleans()
     ),
     Decide: st.builds(Decide, ref, some_keys, st.sampled_from(ConditionMode), st.booleans()),
-    ConditionExecuted: st.builds(ConditionExecuted, st.integers(0, 3), ref | some_keys),
-    ConfirmDecisions: st.builds(ConfirmDecisions, ref),
+    ConditionExecuted: st.builds(ConditionExecuted, st.integers(0, 3), st.sampled_from(Fate), some_keys),
     RequestServed: st.builds(RequestServed, st.integers(0, 3), ref | some_keys),
     ShardInput: st.builds(ShardInput, shards, st.builds(Put, ref, st.just("big"), some_keys, some_keys)),
     Rebalance: st.builds(Rebalance, ref, st.just(UNKNOWN_SHARDED), st.booleans()),

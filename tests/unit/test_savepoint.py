@@ -42,7 +42,7 @@ def outcome(stored, staged, before, discarded, after) -> tuple[object, ...]:
         savepoint = rig.node.savepoint(turn)
         for event in discarded:
             rig.node.handle_input(turn, event)
-        rig.node.roll_back(savepoint)
+        savepoint.roll_back()
     seen = values(rig)
     for event in after:
         rig.node.handle_input(turn, event)

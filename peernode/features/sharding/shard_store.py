@@ -44,11 +44,10 @@ class ShardStore(LocalStore):
     def staged_rows(self) -> int:
         return len(self._open_turn().rows)
 
-    def savepoint(self) -> Callable[[], None]:
+    def savepoint(self) -> Callable[[], object]:
         turn = self._open_turn()
         self.admit_at_once()
-        savepoint = Savepoint(turn, self._components.replica)
-        return lambda: self.replica.on_rollback(turn, savepoint.roll_back())
+        return Savepoint(turn, self._components.replica).roll_back
 
     def _open_turn(self) -> Turn:
         assert self._owner.is_batching

@@ -39,8 +39,8 @@ class RequestContext:
         self.needs_commit = False
         self.floor = 0
         """While this node decides a request for the cluster, the timestamp that its writes must rank above."""
-        self.needs_backup = False
-        """Whether the running request is a decision that lasts only once the decider's backup has confirmed it."""
+        self.is_deciding = False
+        """Whether the running request is a decision, whose commit may also wait for the decider's backup."""
         self.buffers = BufferUsage()
         self.budget = RequestBudget(api.runtime, self.buffers)
         self.commit = GroupCommit()

@@ -9,12 +9,10 @@ import trio
 
 from peernode.protocol.core.effects import MemberChanged, NewEvents
 from peernode.protocol.errors import Outcome, RequestError
-from peernode.protocol.features.conditions.inputs import ConfirmDecisions
 from peernode.protocol.features.events.bus import Publish
 from peernode.protocol.features.events.replay_buffer import EventCursor
 from peernode.protocol.inputs import WaitUntilDurable
 from peernode.protocol.limits import EVENT_OVERHEAD_BYTES, KEY_BYTES_MAX
-from peernode.protocol.outcomes import Done
 from peernode.protocol.types import NodeId
 
 from ...api.access.reserved_topics import SUBSCRIBERS_TOPIC
@@ -56,11 +54,10 @@ The replay buffer from which other nodes catch up is larger than this limit.
 
 
 class PendingMessage(NamedTuple):
-    """A message that waits for the local disk, and with `needs_backup` also for the backup of the decider."""
+    """A message that waits for a commit."""
 
     topic: str
     body: bytes
-    needs_backup: bool
 
     @property
     def size(self) -> int:
@@ -210,7 +207,7 @@ class PubSubBroker:
             self._pending
             or self._api.store.queries.has_staged
             or context.budget.is_active
-            or context.needs_backup
+            or context.is_deciding
         ):
             self._publish_after_commit(topic, message)
         else:
@@ -230,27 +227,24 @@ class PubSubBroker:
             raise RequestStopped(
                 f"more than {PENDING_BYTES_MAX >> 20} MiB of messages are queued; publish less at a time"
             )
-        if not self._pending:
-            self._api.dispatch(WaitUntilDurable(self._publish_pending))
-        self._pending.append(PendingMessage(topic, message, self._context.needs_backup))
-        self._pending_bytes += self._pending[-1].size
-        self._context.budget.on_stop(self._discard_last)
+        queue = [] if self._context.is_deciding else self._pending
+        if not queue:
+            self._api.dispatch(WaitUntilDurable(partial(self._release, queue)))
+        queue.append(PendingMessage(topic, message))
+        self._pending_bytes += queue[-1].size
+        self._context.budget.on_stop(partial(self._discard_last, queue))
 
-    def _discard_last(self) -> None:
-        self._pending_bytes -= self._pending.pop().size
+    def _discard_last(self, queue: list[PendingMessage]) -> None:
+        self._pending_bytes -= queue.pop().size
 
-    def _publish_pending(self, _: Outcome) -> None:
-        pending = self._pending
-        self._pending = []
-        self._release([message for message in pending if not message.needs_backup], Done())
-        if decided := [message for message in pending if message.needs_backup]:
-            self._api.dispatch(ConfirmDecisions(partial(self._release, decided)))
-
-    def _release(self, messages: list[PendingMessage], outcome: Outcome) -> None:
-        """Publish messages, unless they announce a decision that a successor may contradict."""
-        for message in messages:
+    def _release(self, queue: list[PendingMessage], outcome: Outcome) -> None:
+        """Publish queued messages, unless they announce a decision that may not last."""
+        is_plain = queue is self._pending
+        if is_plain:
+            self._pending = []
+        for message in queue:
             self._pending_bytes -= message.size
-            if not isinstance(outcome, RequestError):
+            if is_plain or not isinstance(outcome, RequestError):
                 self._publish_now(message.topic, message.body)
 
     def _publish_now(self, topic: str, message: bytes) -> None:

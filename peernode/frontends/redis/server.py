@@ -187,7 +187,7 @@ def serve_batch(api: Api, batch: CommandBatch, respond: Callable[[object], None]
 def decide_batch(api: Api, batch: DecidedBatch, respond: Callable[[object], None]) -> None:
     """Run the Redis commands that a member has sent to this node as the decider of conditions."""
     frontend = FRONTEND.get(api)
-    frontend.resume_later(DecidedBatchRunner(frontend, frontend.state, batch, respond))
+    DecidedBatchRunner(frontend, frontend.state, batch, respond).resume()
 
 
 def report_client(api: Api, client: ClientId, respond: Callable[[object], None]) -> None:

@@ -1,6 +1,7 @@
 """Connects the parts of this package to the node, and tells the shell where a conditional request must run."""
 
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager
 from math import inf
 
 from ...core.component import Component, InputHandler, MessageHandler
@@ -21,9 +22,10 @@ from ..sharding.wiring import Sharding
 from .appointments import Appointments
 from .candidates import Candidates, is_last_resort, is_upgraded
 from .confirmations import UNANSWERED_S, Confirmations, Confirmer
+from .drafts import Drafts
 from .election import Election
 from .errors import no_decider
-from .inputs import ConditionExecuted, ConfirmDecisions, Decide
+from .inputs import ConditionExecuted, Decide
 from .messages import (
     ClaimShards,
     ClaimView,
@@ -57,14 +59,15 @@ class Conditions(Component):
     ) -> None:
         self._root, self._label_of = root, root.cluster.label_of
         self.candidates = candidates = Candidates(root.replica.origin[0], membership, roster, root.write_gate)
-        self.views = views = Views(root.store, root.links, self._on_view_changed)
+        self._drafts = drafts = Drafts(root)
+        self.views = views = Views(root.store, root.links, drafts, self._on_view_changed)
         vectors = Vectors(root)
-        self._confirmations = confirmations = Confirmations(views, candidates, vectors, root.clock)
-        self._confirmer = Confirmer(views, candidates, vectors)
+        self._confirmations = confirmations = Confirmations(views, candidates, vectors, drafts)
+        self.confirmer = Confirmer(views, candidates, vectors)
         self._takeover = Takeover(views, candidates, confirmations)
         self._appointments = Appointments(views, candidates, vectors, confirmations, self._is_idle)
         self.election = Election(views, candidates, vectors, root.clock, confirmations.numbers)
-        self._server = ConditionServer(vectors, confirmations, self._readiness)
+        self._server = ConditionServer(vectors, self._readiness)
         self._router = ConditionRouter(
             views,
             candidates,
@@ -105,9 +108,36 @@ class Conditions(Component):
         )
         return any(is_upgraded(record) and is_last_resort(record) <= own for record in running)
 
+    @property
+    def awaits_backup(self) -> bool:
+        """Whether requests must wait for `ProposalSettled`, because they would not see the latest decisions."""
+        return bool(self._confirmations.proposal)
+
+    @property
+    def is_decider(self) -> bool:
+        """Whether the view names this node, which may therefore finish the requests that it has begun."""
+        return self.views.current is not None and self.views.current.decider == self.candidates.me
+
     def may_decide(self, now: Instant) -> bool:
         """Return whether this node may execute an `ExecuteCondition` in the turn that began at `now`."""
-        return self.decides_alone or (self._is_deciding and self._confirmations.allows_decision(now))
+        view = self.views.current
+        return self._is_deciding and view is not None and self._is_served(view, now.mono_s)
+
+    @contextmanager
+    def deciding(self, turn: Turn) -> Iterator[None]:
+        """Enclose the execution of requests. With a backup, their writes and replies wait for its confirmation.
+
+        A reply that cannot be confirmed becomes the error `UNCONFIRMED`.
+        """
+        view = self.views.current
+        self._root.startup_queue.bypass_for_turn(turn)
+        if view is None or view.backup is None:
+            yield
+            return
+        with self._drafts.record(turn, view) as draft:
+            yield
+        self._has_work = True
+        self._confirmations.confirm(turn, draft)
 
     def is_missing(self, now_s: float) -> bool:
         """Return whether no member has been able to decide for this node for as long as requests wait."""
@@ -169,7 +199,7 @@ class Conditions(Component):
 
     def _has_finished(self, turn: Turn) -> bool:
         view, me = self.views.current, self.candidates.me
-        if self._server.running or self._confirmations.deadline_s < inf or self.views.is_replacing:
+        if self._server.running or self._confirmations.unconfirmed or self.views.is_replacing:
             return False
         if view is None or me not in (view.decider, view.backup, view.arbiter):
             return True
@@ -181,7 +211,7 @@ class Conditions(Component):
     # Hooks
 
     def input_handlers(self) -> Mapping[type, InputHandler]:
-        return {Decide: self._decide, ConditionExecuted: self._on_executed, ConfirmDecisions: self._confirm}
+        return {Decide: self._decide, ConditionExecuted: self._on_executed}
 
     def message_handlers(self) -> Mapping[type[Payload], MessageHandler]:
         return {
@@ -217,11 +247,12 @@ class Conditions(Component):
         self.views.on_durable(turn, commit_number)
         self._must_review |= self.election.is_running or not (self.views.current or self.is_bypassed)
         self._has_work |= self._must_review or bool(
-            self._router.count or self._server.held or self._confirmer.held
+            self._router.count or self._server.held or self.confirmer.held
         )
 
     def on_commit_failed(self, turn: Turn, error: RequestError) -> None:
         self.views.on_commit_failed(turn)
+        self._confirmations.on_commit_failed(turn)
         self._appointments.reset()
         self.shards.on_commit_failed()
         self.tick(turn)
@@ -231,8 +262,8 @@ class Conditions(Component):
             return
         if self._must_review:
             self._review(turn)
-        if self._confirmer.held:
-            self._confirmer.advance(turn)
+        if self.confirmer.held:
+            self.confirmer.advance(turn)
         self._advance_requests(turn)
         self.candidates.dial_missing_links(turn)
         self._has_work = False
@@ -252,8 +283,6 @@ class Conditions(Component):
         router.advance(turn, self.is_bypassed)
         server.advance(turn)
         self._confirmations.advance(turn)
-        while server.confirmed:
-            turn.emit(server.confirmed.pop(0))
         if server.own_responses:
             responses, server.own_responses = server.own_responses, []
             for response in responses:
@@ -278,10 +307,6 @@ class Conditions(Component):
         self._must_review |= self._appointments.is_resigning
         self._server.on_executed(turn, executed)
 
-    def _confirm(self, turn: Turn, request: ConfirmDecisions) -> None:
-        self._has_work = True
-        self._server.confirm_decisions(turn, request.ref)
-
     def _on_requests(self, turn: Turn, link: PeerLink, _: object, message: ConditionRequests) -> None:
         self._has_work = True
         self._server.on_requests(turn, link, message)
@@ -292,12 +317,12 @@ class Conditions(Component):
 
     def _on_confirm(self, turn: Turn, link: PeerLink, _: object, request: ConfirmView) -> None:
         self._has_work = True
-        self._confirmer.on_request(turn, link, request)
+        self.confirmer.on_request(turn, link, request)
 
     def _on_confirmed(self, turn: Turn, link: PeerLink, _: object, confirmed: ViewConfirmed) -> None:
         self._has_work = True
         self._must_review |= self._appointments.is_busy or self._router.missing_since_s < inf
-        self._confirmations.on_confirmed(link.peer, confirmed)
+        self._confirmations.on_confirmed(turn, link.peer, confirmed)
         self._appointments.on_confirmed(link.peer, confirmed)
 
     def _on_claim(self, turn: Turn, link: PeerLink, _: object, claim: ClaimView) -> None:
@@ -371,7 +396,7 @@ class Conditions(Component):
     def _update_role(self, turn: Turn) -> None:
         view, root = self.views.current, self._root
         self.is_bypassed = self.election.is_founder or self.election.awaits_upgrade
-        is_decider = view is not None and view.decider == self.candidates.me
+        is_decider = self.is_decider
         if is_decider:
             root.clock.try_observe(self.floor, turn.now)
             self._is_writable = self._is_writable or (
@@ -400,8 +425,6 @@ class Conditions(Component):
         is_retiring = self._appointments.is_resigning or self._has_stopped
         if view is None or view.decider != self.candidates.me or is_retiring:
             return None
-        if view.backup is not None:
-            self._confirmations.raise_limit(turn.now)
         is_hindered = self._root.replica.is_backlogged or self._root.disk.state.unwritable_reason
         return self.may_decide(turn.now) and not is_hindered
 

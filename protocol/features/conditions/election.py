@@ -138,14 +138,4 @@ class Election:
         if view is None:
             self._views.replace(turn, View(0, begun, 1, me))
         else:
-            self._views.replace(
-                turn,
-                View(
-                    view.term + 1,
-                    begun,
-                    1,
-                    me,
-                    max(begun, self._views.promises.limit),
-                    lead=view.lead + LEAD_STEP,
-                ),
-            )
+            self._views.replace(turn, View(view.term + 1, begun, 1, me, begun, lead=view.lead + LEAD_STEP))

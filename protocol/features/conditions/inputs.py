@@ -5,6 +5,7 @@ from ...core.effects import Notification
 from ...errors import Outcome
 from ...inputs import Input
 from ...wire.fields import Head
+from .messages import Fate
 
 
 class Decide(Input, frozen=True):
@@ -31,23 +32,19 @@ class DecideHere(Outcome, frozen=True):
 
 
 class ExecuteCondition(Notification, frozen=True):
-    """Execute `body` now, if `Conditions.may_decide` still allows it, and report `ConditionExecuted`."""
+    """Execute `body` within `Conditions.deciding`, if that still allows it, and report `ConditionExecuted`."""
 
     ticket: int
     body: bytes
 
 
-class ConfirmDecisions(Input, frozen=True):
-    """Wait until this node's durable decisions would outlast a change of the decider.
-
-    Answered by `Done`, or by `RequestError` if that cannot be established.
-    """
-
-    ref: object
+class ProposalSettled(Notification, frozen=True):
+    """`Conditions.awaits_backup` has become false, so the next requests can be executed."""
 
 
 class ConditionExecuted(Input, frozen=True):
-    """The response to `ExecuteCondition`, once its writes are durable. Without a `body`, nothing was done."""
+    """The response to `ExecuteCondition`, once its writes are durable. It has a `body` if its fate is `DECIDED`."""
 
     ticket: int
-    body: bytes | None
+    fate: Fate
+    body: bytes = b""

@@ -7,7 +7,8 @@ import msgspec
 
 from ...clock import COUNTER_BITS
 from ...keyspaces.voter_identity import VoterId
-from ...limits import SHARD_CLAIMS_MAX
+from ...limits import PROPOSAL_PARTS_MAX, SHARD_CLAIMS_MAX
+from ...replica.messages import Batch
 from ...types import Payload
 from ...versions import CONDITIONS_SINCE
 from ...wire.fields import Counter, Heads, Timestamp
@@ -17,7 +18,7 @@ from ..sharding.forwarding.messages import Forward, Forwarded
 ShardId = tuple[Counter, Counter]
 
 LEAD_STEP = 1 << COUNTER_BITS
-"""One millisecond of timestamps, which is more than a decider's unconfirmed writes of one key can use up."""
+"""One millisecond of timestamps, which is more than a lost decider's last writes of one key can use up."""
 
 
 class View(msgspec.Struct, frozen=True, array_like=True):
@@ -31,7 +32,7 @@ class View(msgspec.Struct, frozen=True, array_like=True):
     epoch: Counter
     decider: VoterId
     floor: Timestamp = 0
-    """The highest timestamp that a decider which was replaced without its consent may have given to a write."""
+    """The time of the last election. A write ranks above it, in case the decider that was given up returns."""
     backup: VoterId | None = None
     arbiter: VoterId | None = None
     lead: Timestamp = 0
@@ -48,11 +49,6 @@ class View(msgspec.Struct, frozen=True, array_like=True):
             self, epoch=self.epoch + 1, decider=decider, backup=backup, arbiter=arbiter
         )
 
-    def taken_over_by(self, decider: VoterId, limit: int) -> View:
-        """Return the next view, whose writes outrank those that this view's decider has stamped up to `limit`."""
-        lead = self.lead + LEAD_STEP
-        return View(self.term, self.begun, self.epoch + 1, decider, max(self.floor, limit), lead=lead)
-
     @property
     def _order(self) -> tuple[int, int, int, VoterId]:
         return self.term, -self.begun, self.epoch, self.decider
@@ -67,13 +63,16 @@ class ViewNotice(Payload, frozen=True):
 class ConfirmView(Payload, frozen=True):
     """Asks a member to answer once it has all writes up to `heads` on disk, provided that it is still in `view`.
 
-    A backup first records `limit`, up to which the decider may then give timestamps to its decisions.
+    `part` is one of the `part_count` parts of a proposal. The backup stores the proposal before it answers the last
+    part. Any request replaces the proposal that it has stored before.
     """
 
     view: View
     number: Counter
     heads: Heads
-    limit: Timestamp = 0
+    part: Batch | None = None
+    part_index: Counter = 0
+    part_count: Annotated[int, msgspec.Meta(ge=0, le=PROPOSAL_PARTS_MAX)] = 0
 
 
 class ViewConfirmed(Payload, frozen=True):

@@ -1,21 +1,16 @@
-"""The decider's side of forwarding: holds each request until it may run, and its response until that is safe."""
+"""The decider's side of forwarding: holds each request until it may run, and sends its response."""
 
 from collections import deque
 from collections.abc import Callable
-from functools import partial
 from itertools import count
 from typing import NamedTuple
 
-from ...core.effects import Reply
 from ...core.turn import Turn
 from ...limits import FORWARD_BODY_BYTES_MAX, FORWARD_LINK_BYTES_MAX, ROUTED_BYTES_MAX, ROUTED_REQUESTS_MAX
 from ...links.peer import PeerLink
-from ...outcomes import Done
 from ...types import NodeId
 from ..sharding.forwarding.channel import Channel, Channels, unsent_bytes
 from ..sharding.forwarding.server import SMALL_RESPONSE_BYTES
-from .confirmations import Confirmations
-from .errors import UNCONFIRMED
 from .inputs import ConditionExecuted, ExecuteCondition
 from .messages import ConditionRequest, ConditionRequests, ConditionResponse, ConditionResponses, Fate
 from .vectors import Vectors
@@ -37,17 +32,12 @@ class ConditionServer:
     `readiness` returns whether this node may decide now, or None if it is not the decider.
     """
 
-    def __init__(
-        self, vectors: Vectors, confirmations: Confirmations, readiness: Callable[[Turn], bool | None]
-    ) -> None:
+    def __init__(self, vectors: Vectors, readiness: Callable[[Turn], bool | None]) -> None:
         self._vectors = vectors
-        self._confirmations = confirmations
         self._readiness = readiness
         self.channels = Channels(ConditionResponses, ConditionRequest, self._on_channel_end)
         self.own_responses: list[ConditionResponse] = []
         """The responses to requests that entered at this node. The router takes them from here."""
-        self.confirmed: list[Reply] = []
-        """The answers to `ConfirmDecisions` that are due."""
         self.held: dict[Sender, deque[tuple[ConditionRequest, float]]] = {}
         self.running: dict[int, tuple[Sender, int]] = {}
         self._held_count = self._held_bytes = 0
@@ -70,19 +60,13 @@ class ConditionServer:
         if executed.ticket not in self.running:
             return
         sender, number = self.running.pop(executed.ticket)
-        if executed.body is None:
-            self._respond(sender, ConditionResponse(number, Fate.REJECTED))
-            return
-        heads = self._vectors.seen_beyond(sender.node) if sender.channel else [self._vectors.own_head]
-        response = ConditionResponse(number, Fate.DECIDED, heads, executed.body)
-        self._confirmations.confirm(turn, partial(self._respond_if_confirmed, sender, response))
-
-    def confirm_decisions(self, turn: Turn, ref: object) -> None:
-        """Answer a `ConfirmDecisions`."""
-        self._confirmations.confirm(
-            turn,
-            lambda is_confirmed: self.confirmed.append(Reply(ref, Done() if is_confirmed else UNCONFIRMED)),
-        )
+        room = max(SMALL_RESPONSE_BYTES, FORWARD_BODY_BYTES_MAX - unsent_bytes(sender.channel))
+        fate = executed.fate if len(executed.body) <= room else Fate.UNKNOWN
+        if fate is Fate.DECIDED:
+            heads = self._vectors.seen_beyond(sender.node) if sender.channel else [self._vectors.own_head]
+            self._respond(sender, ConditionResponse(number, fate, heads, executed.body))
+        else:
+            self._respond(sender, ConditionResponse(number, fate))
 
     def advance(self, turn: Turn) -> None:
         """Start or reject the requests that need not wait any longer."""
@@ -97,11 +81,6 @@ class ConditionServer:
                 self._reject_all(sender)
             else:
                 turn.flush_now()  # the missing writes may be staged already
-
-    def _respond_if_confirmed(self, sender: Sender, response: ConditionResponse, is_confirmed: bool) -> None:
-        room = max(SMALL_RESPONSE_BYTES, FORWARD_BODY_BYTES_MAX - unsent_bytes(sender.channel))
-        is_usable = is_confirmed and len(response.body) <= room
-        self._respond(sender, response if is_usable else ConditionResponse(response.number, Fate.UNKNOWN))
 
     def _on_channel_end(self, turn: Turn, channel: Channel) -> None:
         for sender in [sender for sender in self.held if sender.channel is channel]:

@@ -78,14 +78,13 @@ class Takeover:
         me = self._candidates.me
         if view.backup is None or view.arbiter is None or not self._views.may_replace(turn.now.mono_s):
             return
-        if me == view.decider and sender in (view.backup.node, view.arbiter.node):
+        drops_backup = me == view.decider and sender in (view.backup.node, view.arbiter.node)
+        if drops_backup or (me == view.backup and sender == view.arbiter.node and self._may_take_over()):
             self._views.replace(turn, view.followed_by(me))
-        elif me == view.backup and sender == view.arbiter.node and self._may_take_over():
-            self._views.replace(turn, view.taken_over_by(me, self._views.promises.limit))
 
     def _may_take_over(self) -> bool:
         promises = self._views.promises
-        return promises.limit > 0 and promises.consented_to is None and self._candidates.has_all_promises
+        return promises.is_in_sync and promises.consented_to is None and self._candidates.has_all_promises
 
     def _time_to_drop_backup(self, view: View, backup: NodeId, now_s: float) -> float:
         """Return when the decider should claim its view. One that cannot store leaves the view to the backup."""

@@ -23,11 +23,15 @@ class Vectors:
         is_early = self._reader.has_acked_staged_writes
         return *versions.origin, versions.staged_head(versions.origin) if is_early else versions.own_head
 
+    @property
+    def staged_head(self) -> Head:
+        """The last write of this node, even if it is not durable yet."""
+        return *self._replica.origin, self._replica.versions.staged_head(self._replica.origin)
+
     def whole(self) -> list[Head]:
         """Return all that this node's clients have written, even if it is not durable yet, or may have read."""
-        origin = self._replica.origin
-        own = (*origin, self._replica.versions.staged_head(origin))
-        return [own, *(head for head in self._reader.token_heads if head[2] and head[:2] != origin)][
+        own = self.staged_head
+        return [own, *(head for head in self._reader.token_heads if head[2] and head[:2] != own[:2])][
             :ORIGINS_MAX
         ]
 
@@ -48,3 +52,8 @@ class Vectors:
     def are_durable(self, heads: Iterable[Head]) -> bool:
         reached = self._replica.stand_ins.reached_head
         return all(reached((NodeId(node), lineage)) >= head for node, lineage, head in heads)
+
+    def are_staged(self, heads: Iterable[Head]) -> bool:
+        """Return whether `heads` are durable once all staged rows are."""
+        staged = self._replica.versions.staged_head
+        return self.are_durable(head for head in heads if head[2] > staged((NodeId(head[0]), head[1])))

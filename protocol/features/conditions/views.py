@@ -12,9 +12,11 @@ from ...core.durability_queue import AwaitedCommit
 from ...core.rows import MetaRow
 from ...core.turn import Turn
 from ...links.peer import PeerLink
+from ...replica.messages import Batch
 from ...replica.store import Store
 from ...types import CommitNumber, LinkId, NodeId, Payload
 from ...versions import CONDITIONS_SINCE
+from .drafts import Drafts
 from .messages import View, ViewNotice
 
 VIEW_META_KEY = "view"
@@ -27,18 +29,25 @@ class Promises(msgspec.Struct, frozen=True, array_like=True):
     view: View | None = None
     consented_to: NodeId | None = None
     """The only member that this node allows to replace the view."""
-    limit: int = 0
-    """The highest timestamp that the backup has allowed the decider, or 0 if the backup is not in sync yet."""
+    is_in_sync: bool = False
+    """Whether the backup has had all of the decider's writes, so that it may take over."""
+    proposal: list[Batch] = []
+    """The decider's last draft, which may have taken effect without reaching the backup (confirmations.py)."""
 
 
 class Views:
     """This node's newest view. `on_change` is called whenever that has been replaced."""
 
     def __init__(
-        self, store: Store, links: Mapping[LinkId, PeerLink], on_change: Callable[[Turn], None]
+        self,
+        store: Store,
+        links: Mapping[LinkId, PeerLink],
+        drafts: Drafts,
+        on_change: Callable[[Turn], None],
     ) -> None:
         self._store = store
         self._links = links
+        self._drafts = drafts
         self._on_change = on_change
         self._staged = self._load()
         self._commit = AwaitedCommit()
@@ -59,7 +68,12 @@ class Views:
         return not self.is_replacing and now_s >= self._retry_s
 
     def replace(self, turn: Turn, view: View) -> None:
-        """Write the next view, which becomes the current one once it is durable."""
+        """Write the next view, which becomes the current one once it is durable.
+
+        A backup that takes over stages the proposal that it holds, in the same commit.
+        """
+        if self.current is not None and (proposal := self.promises.proposal):
+            self._drafts.recover(turn, self.current.decider.node, proposal)
         self.save(turn, Promises(view))
 
     def save(self, turn: Turn, promises: Promises) -> None:

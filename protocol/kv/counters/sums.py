@@ -31,6 +31,8 @@ CACHED_SHARES_MAX = 20_000
 SHARES_PER_SUM = 8
 """The memory of a cached sum without its shares, as the equivalent number of shares."""
 
+RUN_TAG_BYTES = 4
+"""How many bytes of a run's writer id the ids of its drafts (replica/draft.py) begin with."""
 SEQ_BYTES = 6
 """The length of the sequence number in an increment row's name.
 
@@ -49,8 +51,8 @@ class CounterSum(msgspec.Struct):
     """The net amount of each share, by the key of its increment row."""
     changed_keys: set[bytes] = set()
     """The rows that the other fields do not reflect yet."""
-    own: CounterShare | None = None
-    """The share that this node increments."""
+    own: dict[bytes, CounterShare] = {}
+    """The shares that this node increments, by their writer id. Drafts have ids of their own."""
 
 
 class CounterSums:
@@ -62,7 +64,7 @@ class CounterSums:
     def __init__(self, replica: Replica, counter_reset: CounterReset, writer_id: bytes) -> None:
         self._replica = replica
         self._counter_reset = counter_reset
-        self._writer_id = writer_id
+        self._writer_id, self._run_tag = writer_id, writer_id[:RUN_TAG_BYTES]
         self._sums: dict[FullKey, CounterSum] = {}
         self._share_count = 0
         self._quota = replica.memory.quota("counter sums", CACHED_SHARES_MAX, lambda: self._share_count)
@@ -85,18 +87,20 @@ class CounterSums:
 
     def add(self, turn: Turn, current: CounterSum, by: int, id_suffix: bytes) -> None:
         """Stage an increment of this node's row of a counter. `current` must be the latest result of `sum_of`."""
-        replica, own = self._replica, current.own
-        if own is None:
-            name = self._writer_id + (replica.versions.next_seq % (1 << 8 * SEQ_BYTES)).to_bytes(
-                SEQ_BYTES, "big"
+        replica, writer_id = self._replica, self._writer_id
+        if replica.draft is not None:
+            writer_id = (
+                self._run_tag + replica.draft.alias[1].to_bytes(8, "big")[RUN_TAG_BYTES - len(writer_id) :]
             )
+        if (own := current.own.get(writer_id)) is None:
+            name = writer_id + (replica.versions.next_seq % (1 << 8 * SEQ_BYTES)).to_bytes(SEQ_BYTES, "big")
             replica.put(turn, (COUNTERS_KEYSPACE, current.prefix + name), b"%d%b" % (by, id_suffix), 0)
             return
         (row, reset), amounts = own, current.amounts
         amount = by + (amounts[row.key] if reset is None else amount_of(row))
         row = replica.put_over(turn, (COUNTERS_KEYSPACE, row.key), row, b"%d%b" % (amount, id_suffix), 0)
-        current.own = CounterShare(row, reset)
-        net_amount = amount if reset is None else current.own.amount
+        own = current.own[writer_id] = CounterShare(row, reset)
+        net_amount = amount if reset is None else own.amount
         current.total += net_amount - amounts[row.key]
         amounts[row.key] = net_amount
         current.changed_keys.clear()
@@ -135,7 +139,9 @@ class CounterSums:
         if share is not None:
             cached.amounts[key] = share.amount
             cached.total += cached.amounts[key]
-        if key.startswith(cached.prefix + self._writer_id) and (
-            cached.own is None or cached.own.row.key == key
-        ):
-            cached.own = share
+        if key.startswith(self._run_tag, len(cached.prefix)):
+            writer_id = key[len(cached.prefix) : -SEQ_BYTES]
+            if writer_id in cached.own and cached.own[writer_id].row.key == key:
+                del cached.own[writer_id]
+            if share is not None:
+                cached.own.setdefault(writer_id, share)

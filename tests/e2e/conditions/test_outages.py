@@ -129,3 +129,28 @@ def test_only_a_confirmed_decision_publishes(three):
         assert redis("EVAL", script, 0, "unconfirmed").startswith(b"-")
         redis("PUBLISH", "winners", "plain")
         assert [subscriber.answer().split()[-1] for _ in range(2)] == [b"confirmed", b"plain"]
+
+
+HASH_LOCK = """
+if redis.call('EXISTS', KEYS[1]) == 1 then return 0 end
+return redis.call('HSET', KEYS[1], ARGV[1], 1)
+"""
+
+
+def test_unconfirmed_writes_do_not_apply_late(three):
+    """A lock with a field for each owner gets no second holder when the old decider returns, and a counter stays."""
+    decider, backup, arbiter = three.roles()
+    with three.redis(decider) as old, three.redis(backup) as new:
+        assert old("INCRBY", "stock", 5) == b":5\r\n"
+        three.partition([decider], [backup, arbiter])
+        late = old.ask(["EVAL", HASH_LOCK, 1, "lock", "first"], ["GETDEL", "stock"])
+        assert [reply[:1] for reply in late] == [b"-", b"-"]
+        three.wait_until(lambda: three.client(backup).status()["conditions"]["decider"] == backup)
+        assert new.ask(["EVAL", HASH_LOCK, 1, "lock", "second"], ["DECR", "stock"]) == [b":1\r\n", b":4\r\n"]
+        three.heal()
+        three.wait_converged()
+        for redis in (old, new):
+            assert redis.ask(["HKEYS", "lock"], ["GET", "stock"]) == [
+                b"*1\r\n$6\r\nsecond\r\n",
+                b"$1\r\n4\r\n",
+            ]

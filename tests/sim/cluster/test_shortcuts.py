@@ -58,7 +58,7 @@ def long_turns(seed: int) -> list[object]:
             for _ in range(rng.randrange(4)):
                 node.handle_input(turn, random_write(rng, site.time_ms))
             if rng.random() < 0.15:
-                node.roll_back(savepoint)
+                savepoint.roll_back()
             seen += [node.queries.root_store.latest((DEFAULT_ID, it), site.time_ms) for it in COUNTERS]
             seen += [site.names(), site.collections.state(FULL_KEY, site.time_ms)]
         site.staged += effects_of(node.finish(turn), Stage)

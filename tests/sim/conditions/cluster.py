@@ -1,18 +1,24 @@
 """Simulated daemons, the clients of their conditions, and the checks of README.md."""
 
+from collections import Counter
 from functools import wraps
 from itertools import count
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
+import msgspec
 import pytest
 import trio
 
 from peernode.api.subscriptions import NotificationSink
 from peernode.daemon import serve
 from peernode.features.conditions import service
+from peernode.features.sharding.services import ServiceCall
 from peernode.frontends.dispatch import METHODS
 from peernode.frontends.params import parse_params
+from peernode.frontends.redis import replica_services
+from peernode.frontends.redis.cluster.messages import Call, CommandBatch, DecidedBatch
+from peernode.protocol.config import ConditionMode
 from peernode.protocol.errors import RequestError
 
 from ...checkers.history import CompareAndSet, Read, Recorder, print_history
@@ -22,6 +28,7 @@ from ..daemon.network import HOST
 from ..daemon.runs import all_alive
 from ..daemon.simulation import PORT, simulate
 from ..mutation import noop, wrap
+from .shapes import SHAPES, number_in
 
 PATIENCE_S = 10.0
 NO_RESPONSE = RequestError("unknown_outcome", "the daemon has not responded")
@@ -35,6 +42,7 @@ class Cluster:
         self.hosts, self.apis = [], {}
         self.keyspace = "default"
         self.recorder, self.keys, self.numbers = Recorder(trio.current_time), set(), set()
+        self.shaped, self.increments = set(), Counter()
         self._values = count(1)
         self.refusal = None
         wrap(patch, serve, "start_tasks", self._start_tasks)
@@ -42,6 +50,7 @@ class Cluster:
     def _start_tasks(self, original, runtime, *arguments):
         self.apis[runtime] = api = root_api(runtime, ("", PORT))
         service.start(api)
+        replica_services.register(api)
         original(runtime, *arguments)
 
     # Members
@@ -73,7 +82,7 @@ class Cluster:
             if len(views) > 1 or view is None or not all_alive(self.hosts) or not self.host_of(view.decider):
                 return False
             backup = self.host_of(view.backup)
-            return len(self.hosts) == 2 or bool(backup and self.conditions(backup).views.promises.limit)
+            return len(self.hosts) == 2 or bool(backup and self.conditions(backup).views.promises.is_in_sync)
 
         await self.simulation.until(has_settled, "C4: the members to agree on a decider")
         view = self.conditions(self.hosts[0]).views.current
@@ -140,6 +149,62 @@ class Cluster:
                 pending.fail()
         return None
 
+    async def redis(self, host, *calls, watched=(), is_write=True):
+        """Have the decider run Redis calls, each a list of commands. Return their replies, or the error."""
+        send, receive = trio.open_memory_channel(1)
+        encoded = [Call([[str(word).encode() for word in command] for command in call]) for call in calls]
+        batch = DecidedBatch(CommandBatch(2, encoded, 0, None), {}, list(watched))
+        HOST.set(host.ip)
+        service.decide(
+            self.apis[host.runtime],
+            ServiceCall("redis.decide", batch, is_write, []),
+            ConditionMode.STRICT,
+            lambda outcome, _: send.send_nowait(outcome),
+        )
+        with trio.move_on_after(PATIENCE_S):
+            outcome = await receive.receive()
+            return outcome if isinstance(outcome, RequestError) else outcome[0]
+        return NO_RESPONSE
+
+    async def watch(self, host, shape, key):
+        """Return the number in a shape (shapes.py) and the versions of its keys, or None if that is refused."""
+        key, keys = f"{shape}/{key}", SHAPES[shape].keys(f"{shape}/{key}")
+        self.shaped.add(key)
+        with self.recorder.begin(next(self._values), Read(key)) as pending:
+            calls = [("shard", "versions", *keys)], [(SHAPES[shape].read, *keys)]
+            if isinstance(replies := await self.redis(host, *calls, is_write=False), RequestError):
+                pending.fail()
+                return None
+            pending.ok(Read(key, number_in(replies[1])))
+        versions = msgspec.msgpack.decode(replies[0])
+        return number_in(replies[1]), [
+            ("redis", it.encode(), at) for it, at in zip(keys, versions, strict=True)
+        ]
+
+    async def exchange(self, host, shape, key, seen):
+        """Replace the number that `watch` has `seen`, in a transaction. Return what `swap` would."""
+        key, (old, watched), new = f"{shape}/{key}", seen, next(self._values)
+        with self.recorder.begin(next(self._values), CompareAndSet(key, old, new)) as pending:
+            commands = [("MULTI",), *SHAPES[shape].swap(key, old, new), ("EXEC",)]
+            outcome = await self.redis(host, commands, watched=watched)
+            if isinstance(outcome, RequestError):
+                if outcome.code != "unknown_outcome":
+                    pending.fail()
+                return None
+            if outcome[0].startswith(b"*-1"):  # a change of the decider aborts it too
+                pending.fail()
+                return False
+            assert b"\n-" not in b"\n" + outcome[0], outcome
+            pending.ok(CompareAndSet(key, old, new, True))
+            return True
+
+    async def increment(self, host, *, is_decided):
+        """Add 1 to a counter that both plain and decided increments use."""
+        self.increments["sent"] += 1
+        decide = "cluster" if is_decided else None
+        if not isinstance(await self.call(host, "kv.incr", key=b"mixed", decide=decide), RequestError):
+            self.increments["acknowledged"] += 1
+
     async def take(self, host, key):
         """Ask for a key that does not exist, and insist on a decision."""
         assert await self.swap(host, key) is not None, f"C4: {host.name} cannot decide: {self.refusal}"
@@ -182,6 +247,12 @@ class Cluster:
         for key in sorted(self.keys):
             with self.recorder.begin(0, Read(key)) as pending:
                 pending.ok(Read(key, (await self.read(stores[0], key))[0]))
+        for key in sorted(self.shaped):
+            assert await self.watch(stores[0], *key.split("/", 1)), "C4: a read is refused"
+        total = int((await self.call(stores[0], "kv.mget", keys=[b"mixed"]))["items"][0].get("value", 0))
+        assert self.increments["acknowledged"] <= total <= self.increments["sent"], (
+            f"C5: {total}, {self.increments}"
+        )
         verdict = check_registers(history := self.recorder.history())
         assert isinstance(verdict, Linearizable), f"C1: {verdict}\n{print_history(history)[-3000:]}"
 

@@ -1,15 +1,18 @@
 """Daemons that each lack one rule, and the scripts that must show it."""
 
+from contextlib import contextmanager
+
 from msgspec.structs import replace
 
 from peernode.protocol.collections.ttl import TtlWriter
 from peernode.protocol.collections.writer import CollectionWriter
+from peernode.protocol.core.rows import Entry
 from peernode.protocol.features.conditions.appointments import Appointments
 from peernode.protocol.features.conditions.candidates import Candidates
 from peernode.protocol.features.conditions.component import Conditions
 from peernode.protocol.features.conditions.confirmations import Confirmations
+from peernode.protocol.features.conditions.drafts import Drafts
 from peernode.protocol.features.conditions.election import Election
-from peernode.protocol.features.conditions.messages import View
 from peernode.protocol.features.conditions.router import ConditionRouter
 from peernode.protocol.features.conditions.shards import ShardClaims
 from peernode.protocol.features.conditions.takeover import Takeover
@@ -17,36 +20,112 @@ from peernode.protocol.features.conditions.vectors import Vectors
 from peernode.protocol.features.conditions.views import Promises, Views
 from peernode.protocol.inputs import WriteMembers
 from peernode.protocol.kv.counters.increment import Counters
+from peernode.protocol.kv.counters.sums import CounterSums
 from peernode.protocol.kv.writes import KeyWriter
 from peernode.protocol.lifecycle.roster import Roster
 from peernode.protocol.membership.table import MemberState
 from peernode.protocol.replica.replica import Replica
 
-from ..mutation import caught_by, during, noop, wrap
-from . import scripts
+from ..mutation import caught_by, during, noop, planted, wrap
+from . import proposals, scripts
 
 
 @caught_by(scripts.decider_is_cut_off_as_it_decides, "C1")
-def replies_before_the_backup(patch):
-    """A decision needs no confirmation."""
-    patch.setattr(Confirmations, "confirm", lambda self, turn, on_confirmed: on_confirmed(True))
-
-
 @caught_by(scripts.replaced_decider_gets_a_request, "C1")
-def has_no_timestamp_limit(patch):
-    """The decider writes with any timestamp."""
-    patch.setattr(Confirmations, "allows_decision", lambda *_: True)
+def replies_before_the_backup(patch):
+    """A decision needs neither a link to the backup nor its confirmation."""
+    patch.setattr(Conditions, "_is_served", lambda *_: True)
+    patch.setattr(Confirmations, "confirm", lambda self, turn, draft: self._drafts.try_stage(turn, draft))
 
 
-@caught_by(scripts.replaced_decider_was_ahead, "C1")
-def starts_below_the_limit(patch):
-    """A successor continues with its own clock."""
-    wrap(patch, View, "taken_over_by", lambda original, self, decider, _: original(self, decider, 0))
+@caught_by(proposals.replaced_decider_has_changed_other_rows, "C1")
+@caught_by(proposals.replaced_decider_has_written_first, "C1")
+def writes_before_the_backup(patch):
+    """Only the replies wait for the confirmation."""
+
+    def confirm(original, self, turn, draft):
+        self._drafts.try_stage(turn, replace(draft, replies=[], responders=[]))
+        original(self, turn, replace(draft, entries=[]))
+
+    wrap(patch, Confirmations, "confirm", confirm)
 
 
-@caught_by(scripts.late_writes_meet_a_future_entry, "C1")
+@caught_by(scripts.decider_is_cut_off_as_it_decides, "C1")
+def stages_what_it_gives_up(patch):
+    """A draft takes effect even if the backup has not answered."""
+    wrap(
+        patch,
+        Confirmations,
+        "_settle",
+        lambda original, *arguments, **_: original(*arguments, is_confirmed=True),
+    )
+
+
+@caught_by(proposals.only_the_proposal_reaches_the_backup, "C1")
+def discards_the_proposal(patch):
+    """A successor has only the writes that were pushed to it."""
+    patch.setattr(Drafts, "recover", noop)
+
+
+@caught_by(proposals.only_the_proposal_reaches_the_backup, "C1")
+def copy_has_another_version(patch):
+    """A condition does not accept the version of a copy's original."""
+    patch.setattr(Entry, "is_recovered", False)
+
+
+@caught_by(proposals.plain_writes_pass_a_proposal, "C5")
+def draft_shares_rows(patch):
+    """A draft names the rows of siblings after the node's origin."""
+
+    @contextmanager
+    def record(original, self, *arguments):
+        with original(self, *arguments) as draft:
+            draft.alias = self._replica.origin
+            yield draft
+
+    wrap(patch, Drafts, "record", record)
+
+
+@caught_by(proposals.plain_writes_pass_a_proposal, "C5")
+def draft_shares_a_counter_row(patch):
+    """A decided increment adds to the row of the node's plain increments."""
+
+    def add(original, self, *arguments):
+        with planted(lambda inner: inner.setattr(self._replica, "draft", None)):
+            original(self, *arguments)
+
+    wrap(patch, CounterSums, "add", add)
+
+
+@caught_by(proposals.time_steps_during_a_proposal, "C1")
+def ignores_a_time_step(patch):
+    """A draft is staged with the expiries of the time before a step."""
+    wrap(
+        patch,
+        Drafts,
+        "try_stage",
+        lambda original, self, turn, draft: original(
+            self, turn, replace(draft, frame_ms=self._root.time.steps.frame_ms)
+        ),
+    )
+
+
+@caught_by(proposals.request_is_repeated_within_a_draft, "C1")
+def keeps_provisional_versions(patch):
+    """A response names the dots of the draft."""
+    wrap(
+        patch,
+        Drafts,
+        "_stage",
+        lambda original, self, turn, entries, first: (
+            original(self, turn, entries, first) and {it.seq: it.seq for it in entries}
+        ),
+    )
+
+
+@caught_by(scripts.forgotten_decider_has_overwritten_a_future_entry, "C1")
 def takes_no_lead(patch):
-    """A successor stamps a write just above a future entry, as the replaced decider has."""
+    """A successor stamps a write just above a future entry, as the forgotten decider has."""
     patch.setattr(Replica, "set_lead", noop)
 
 

@@ -8,9 +8,10 @@ import trio
 from ..daemon.faults import FaultInjector
 from ..slow_disks import DISKS
 from .cluster import play
+from .shapes import SHAPES
 
 RUN_S = 20.0
-REQUEST_GAP_S = 0.08
+REQUEST_GAP_S = 0.06
 KEY_LIFE_S = 2.0
 
 
@@ -64,10 +65,16 @@ async def request(cluster, random, host, answers):
         await cluster.next_number(host)
     elif kind < 0.25:
         await cluster.session(host)
+    elif kind < 0.35:
+        await cluster.increment(host, is_decided=kind < 0.3)
+    elif kind < 0.6:
+        shape = random.choice(list(SHAPES))
+        if (seen := await cluster.watch(host, shape, key)) and is_running(host):
+            answers[await cluster.exchange(host, shape, key, seen)] += 1
     else:
         seen = await cluster.read(host, key)
         if is_running(host):
-            answers[await cluster.swap(host, key, seen, deletes=seen[1] is not None and kind > 0.85)] += 1
+            answers[await cluster.swap(host, key, seen, deletes=seen[1] is not None and kind > 0.9)] += 1
 
 
 async def run_clients(cluster, random, answers):

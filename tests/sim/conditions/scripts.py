@@ -2,6 +2,7 @@
 
 import shutil
 from contextlib import contextmanager
+from functools import partial
 
 import msgspec
 import trio
@@ -11,7 +12,6 @@ from peernode.daemon import serve
 from peernode.protocol.clock import COUNTER_BITS
 from peernode.protocol.collections.layout import CollectionKind
 from peernode.protocol.errors import RequestError
-from peernode.protocol.features.conditions.inputs import ConfirmDecisions
 from peernode.protocol.features.sharding.placement.assignments import Assignments
 from peernode.protocol.inputs import ExpireCollection, Put, SetExpiry, WriteMembers
 from peernode.protocol.keyspaces.definitions import DEFAULT_ID
@@ -44,6 +44,24 @@ def missing_writes(host):
         patch.setattr(components.replica, "merge_batch", lambda *_: False)
         patch.setattr(components.sync_receiver._scheduler, "start_next", noop)
         yield
+
+
+async def lose_decider_of_a_pair(cluster, decider, other, last_requests):
+    """Let the decider make its last decisions alone, and then give it up. It returns when the script has ended."""
+    await cluster.simulation.until(lambda: decider.digest == other.digest, "the writes so far")
+    cluster.isolate(decider)
+    await last_requests()
+    await decider.kill()
+    await trio.sleep(6)
+    await cluster.forget(other, decider)
+    await until_deciding(cluster, other)
+
+
+async def bring_back(cluster, host):
+    cluster.network.heal()
+    await host.start()
+    cluster.hosts.append(host)
+    await cluster.simulation.until(lambda: len({it.digest for it in cluster.hosts}) == 1, "the late writes")
 
 
 def start_as_1_0(cluster, *names):
@@ -79,48 +97,24 @@ async def replaced_decider_gets_a_request(cluster):
 
 
 @script
-async def replaced_decider_was_ahead(cluster):
-    """The decider has merged a timestamp that the others have not seen, and has had its limit raised."""
-    decider, backup, _ = await cluster.start(3)
-    await cluster.take(decider, "taken")
-    clock = decider.runtime.core.components.clock
-    clock.observe(clock.last + (8000 << COUNTER_BITS))
-    await cluster.take(decider, "taken")
-    cluster.isolate(decider)
-    async with trio.open_nursery() as nursery:
-        nursery.start_soon(cluster.swap, decider, "k")
-        await until_deciding(cluster, backup)
-        await cluster.take(backup, "k")
-
-
-@script
-async def late_writes_meet_a_future_entry(cluster):
-    """A fast clock has written the key. Two deciders in turn overwrite it twice after they are cut off."""
-    hosts = await cluster.start(3)
-    tomorrow = hosts[2].runtime.core.components.clock.last + (86_400_000 << COUNTER_BITS)
+async def forgotten_decider_has_overwritten_a_future_entry(cluster):
+    """A fast clock has written the key, so that both deciders stamp their writes just above that entry."""
+    decider, other = await cluster.start(2)
+    tomorrow = other.runtime.core.components.clock.last + (86_400_000 << COUNTER_BITS)
     with MonkeyPatch.context() as patch:
         wrap(patch, Replica, "timestamp_for", lambda original, *arguments: original(*arguments[:4], tomorrow))
-        await hosts[2].ask(lambda ref: Put(ref, "default", b"future", b"0", None))
+        await other.ask(lambda ref: Put(ref, "default", b"future", b"0", None))
 
-    async def overwrite(host, value):
-        version = (await cluster.call(host, "kv.get", key=b"future"))["version"]
-        return await cluster.call(host, "kv.put", key=b"future", value=value, if_version=version)
+    async def overwrite(host, *values):
+        for value in values:
+            version = (await cluster.call(host, "kv.get", key=b"future"))["version"]
+            await cluster.call(host, "kv.put", key=b"future", value=value, if_version=version)
 
-    for value in (b"first", b"second"):
-        await cluster.simulation.until(lambda: len({host.digest for host in hosts}) == 1, "the entry")
-        decider, backup, _ = await cluster.settle()
-        await cluster.take(decider, value.decode())
-        cluster.isolate(decider)
-        async with trio.open_nursery() as nursery:
-            for _ in range(2):
-                nursery.start_soon(overwrite, decider, b"late")
-                await trio.sleep(0.1)
-            await until_deciding(cluster, backup)
-        assert not isinstance(await overwrite(backup, value), RequestError), "C4: the successor cannot decide"
-        cluster.network.heal()
-        await cluster.simulation.until(lambda: len({host.digest for host in hosts}) == 1, "the late writes")
-        item = await cluster.call(backup, "kv.get", key=b"future")
-        assert item["value"] == value, "C1: a late write has undone a decision"
+    await lose_decider_of_a_pair(cluster, decider, other, partial(overwrite, decider, b"late", b"later"))
+    await overwrite(other, b"1")
+    await bring_back(cluster, decider)
+    item = await cluster.call(other, "kv.get", key=b"future")
+    assert item["value"] == b"1", "C1: a late write has undone a decision"
 
 
 @script
@@ -268,48 +262,40 @@ async def lost_decider_is_forgotten(cluster):
 
 @script
 async def late_write_meets_a_counter_and_a_renewal(cluster):
-    """Both would rank at what they replace, which is older than what the replaced decider has written last."""
-    decider, backup, _ = await cluster.start(3)
+    """Both would rank at what they replace, which is older than what the forgotten decider has written last."""
+    decider, other = await cluster.start(2)
     lease = await cluster.call(decider, "kv.put", key=b"lease", value=b"held", if_absent=True)
-    cluster.isolate(decider)
-    async with trio.open_nursery() as nursery:
-        nursery.start_soon(lambda: cluster.call(decider, "kv.put", key=b"orders", value=b"x", if_absent=True))
-        nursery.start_soon(
-            lambda: cluster.call(decider, "kv.delete", key=b"lease", if_version=lease["version"])
-        )
-        await until_deciding(cluster, backup)
-    await cluster.next_number(backup)
-    await backup.ask(
-        lambda ref: SetExpiry(ref, "default", b"lease", 1 << 50, cluster.conditions(backup).floor)
-    )
-    cluster.network.heal()
-    await cluster.simulation.until(lambda: decider.digest == backup.digest, "the late writes")
-    items = (await cluster.call(backup, "kv.mget", keys=[b"orders", b"lease"]))["items"]
+
+    async def last_requests():
+        await cluster.call(decider, "kv.put", key=b"orders", value=b"x", if_absent=True)
+        await cluster.call(decider, "kv.delete", key=b"lease", if_version=lease["version"])
+
+    await lose_decider_of_a_pair(cluster, decider, other, last_requests)
+    await cluster.next_number(other)
+    await other.ask(lambda ref: SetExpiry(ref, "default", b"lease", 1 << 50, cluster.conditions(other).floor))
+    await bring_back(cluster, decider)
+    items = (await cluster.call(other, "kv.mget", keys=[b"orders", b"lease"]))["items"]
     assert [item.get("value") for item in items] == [b"1", b"held"], "C1: a late write has undone a decision"
 
 
 @script
 async def late_write_meets_the_renewal_of_a_hash(cluster):
-    """The replaced decider has rewritten a field with a short TTL, for the field and for its key."""
-    decider, backup, _ = await cluster.start(3)
+    """The forgotten decider has rewritten a field with a short TTL, for the field and for its key."""
+    decider, other = await cluster.start(2)
 
     def write(expires_ms, **options):
         changes = ((b"owner", b"x", expires_ms),)
         return lambda ref: WriteMembers(ref, "default", b"lock", CollectionKind.HASH, changes, **options)
 
     await decider.ask(write(0))
-    await cluster.simulation.until(lambda: decider.digest == backup.digest, "the hash")
-    await cluster.take(decider, "k")
-    cluster.isolate(decider)
-    await decider.ask(write(1 << 49, deadline_ms=1 << 49))
-    assert isinstance(await decider.ask(ConfirmDecisions), RequestError), "C1: a late write was confirmed"
-    await until_deciding(cluster, backup)
-    floor = cluster.conditions(backup).floor
-    await backup.ask(lambda ref: ExpireCollection(ref, "default", b"lock", 1 << 50, floor))
-    await backup.ask(write(1 << 50, is_refresh=True, view_floor=floor))
-    cluster.network.heal()
-    await cluster.simulation.until(lambda: decider.digest == backup.digest, "the late writes")
-    collections, key = backup.runtime.node.root_store.collections, (DEFAULT_ID, b"lock")
+    await lose_decider_of_a_pair(
+        cluster, decider, other, partial(decider.ask, write(1 << 49, deadline_ms=1 << 49))
+    )
+    floor = cluster.conditions(other).floor
+    await other.ask(lambda ref: ExpireCollection(ref, "default", b"lock", 1 << 50, floor))
+    await other.ask(write(1 << 50, is_refresh=True, view_floor=floor))
+    await bring_back(cluster, decider)
+    collections, key = other.runtime.node.root_store.collections, (DEFAULT_ID, b"lock")
     expiries = collections.state(key, 0).deadline_ms, collections.member(key, b"owner", 0).expires_ms
     assert expiries == (1 << 50, 1 << 50), "C1: a late write has undone a decision"
 

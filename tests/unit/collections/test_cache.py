@@ -109,7 +109,7 @@ def test_the_cache_agrees_with_the_rows(seed: int) -> None:
                     savepoint = site.node.savepoint(turn)
                     site.node.handle_input(turn, any_write(rng, site))
                     check_against_rows(site)
-                    site.node.roll_back(savepoint)
+                    savepoint.roll_back()
                 elif rows := member_rows(site):
                     site.node.components.replica.drop(turn, rng.choice(rows))
                 site.staged += effects_of(site.node.finish(turn), Stage)
@@ -139,7 +139,7 @@ def test_a_loaded_index_reads_no_more_rows() -> None:
     turn = site.node.begin(site.now)
     savepoint = site.node.savepoint(turn)
     site.node.handle_input(turn, remove(b"51"))
-    site.node.roll_back(savepoint)
+    savepoint.roll_back()
     site.now_s += 1
     assert (len(site.names()), disk.rows_read) == (99, 0)
 

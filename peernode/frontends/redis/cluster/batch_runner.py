@@ -8,9 +8,10 @@ from collections.abc import Callable, Iterable
 
 from peernode.protocol.errors import RequestError
 from peernode.protocol.features.sharding.forwarding.write_positions import WritePosition
-from peernode.protocol.features.sharding.replicas.local_replicas import NOT_HERE
+from peernode.protocol.inputs import WaitUntilDurable
 
 from ....api.access.forwarding import check_caller
+from ....features.conditions.service import Unfinished
 from ....features.sharding.shard_store import ShardStore
 from ....limits import REDIS_BATCH_BYTES
 from ...poll_loop import PollLoop
@@ -119,6 +120,11 @@ class BatchRunner:
 
     def resume(self) -> None:
         self._loop.flush_later(self)
+        if not self._run_slice():
+            self._loop.resume_later(self)
+
+    def _run_slice(self) -> bool:
+        """Run calls until the poll iteration is over, and return whether the batch is finished."""
         self._session.frontend.sets.submit()
         self._refresh_login()
         database = self._find_database()
@@ -126,10 +132,10 @@ class BatchRunner:
         while self._has_more_calls and (database or self._client.work):
             self._step(self._calls[len(self._replies)])
             if self._has_more_calls and self._loop.is_iteration_over():
-                self._loop.resume_later(self)
-                return
+                return False
         self._is_finished = True
         self.on_commit_done()
+        return True
 
     def on_commit_done(self) -> None:
         if not self._is_finished or not all(commit.is_done for commit in self._commits):
@@ -214,7 +220,7 @@ class BatchRunner:
 
 
 class DecidedBatchRunner(BatchRunner):
-    """Runs a batch on the root store, for as long as this node may decide conditions."""
+    """Runs a batch on the root store of the decider, which resumes it outside of the poll loop."""
 
     is_for_shard = False
 
@@ -225,32 +231,27 @@ class DecidedBatchRunner(BatchRunner):
         decided: DecidedBatch,
         respond: Callable[[object], None],
     ) -> None:
-        super().__init__(
-            loop,
-            state,
-            self._database_if_deciding,
-            decided.batch,
-            lambda result: respond(result if self._replies else NOT_HERE),
-        )
+        super().__init__(loop, state, lambda: self._session.database, decided.batch, respond)
         self._conditions, self._watched = state.context.api.node.conditions, decided.watched
         self._session.databases = state.databases_with(decided.keyspaces)
         self._session.select(decided.batch.database_number)
 
     def resume(self) -> None:
         context = self._context
-        context.floor = self._conditions.floor
-        context.needs_backup = True
-        super().resume()
-        context.floor = 0
-        context.needs_backup = False
+        commit = context.commit  # the connections may not have taken it yet
+        self._loop.begin_iteration()
+        context.floor, context.is_deciding = self._conditions.floor, True
+        is_finished = self._run_slice()
+        self._session.frontend.sets.submit()
+        if self.needs_commit:
+            context.api.dispatch(WaitUntilDurable(context.commit.finish))
+        context.floor, context.is_deciding = 0, False
+        context.commit = commit
+        if not is_finished:
+            self._respond(Unfinished(self.resume))
 
     def route(self, command: Command, arguments: list[bytes]) -> RedisDatabase:
         return self._session.database
-
-    def _database_if_deciding(self) -> RedisDatabase | None:
-        runtime = self._context.api.runtime
-        may_run = self._conditions.may_decide(runtime.batch.now()) and runtime.root_store.may_write_at_once()
-        return self._session.database if may_run else None
 
     def _watched_by(self, call: Call) -> dict[tuple[RedisDatabase, bytes], bytes]:
         databases = {database.name: database for database in self._session.databases}

@@ -19,7 +19,7 @@ from msgspec.structs import replace
 from ....antientropy.snapshot.transfer import BlockFetched
 from ....core.completeness import Completeness
 from ....core.component_set import ComponentSet
-from ....core.rows import Entry, MetaRow, ReplicaRow
+from ....core.rows import MetaRow, ReplicaRow
 from ....core.turn import Turn
 from ....errors import RequestError
 from ....gc.collector import TombstonePurger
@@ -326,9 +326,6 @@ class ShardReplica:
 
     def on_commit_failed(self, turn: Turn, error: RequestError) -> None:
         self._all.on_commit_failed(turn, error)
-
-    def on_rollback(self, turn: Turn, discarded: list[Entry]) -> None:
-        self._all.on_rollback(turn, discarded)
 
     def end_turn(self, turn: Turn) -> None:
         """Seal the replica's turn, and advance its handoff and takeover."""
