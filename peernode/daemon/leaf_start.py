@@ -2,7 +2,6 @@
 
 from ..client.errors import NotAllowed
 from ..client.tunnel.client_certificate import Credential
-from ..features.leaves.enrollment import TicketWithoutUser, enroll, open_leaf
 from ..log import Log
 from ..run_options import RunOptions
 from ..runtime.data_dir import DataDir
@@ -10,6 +9,7 @@ from ..runtime.time_and_random import Environment
 from .bootstrap import JoinRefused, read_ticket
 from .fatal_errors import InvalidOption, StartError, caused_by_option
 from .peer_port import normalize_address
+lazy from ..features.leaves.enrollment import TicketWithoutUser, enroll, open_leaf
 
 MEMBER_OPTIONS = ("witness", "secret_file", "expect", "redis_cluster")
 INVITE_HINT = "on any member: peernode invite --client --user NAME"

@@ -10,11 +10,11 @@ from ..runtime.data_dir import DataDir
 from ..runtime.data_loss_log import DataLossLog
 from ..runtime.integrity_checks import CheckFailed
 from ..store.check import check
-from ..store.rebuild import rebuild
 from ..store.schema import NO_SPACE_ERRNOS
 from ..store.wal import DISK_FULL_CODES
 from ..store.writer import StoreWriter
 from .fatal_errors import StartError
+lazy from ..store.rebuild import rebuild
 
 COUNTER_LOST = (
     "acknowledged writes may be gone from the store: the file commits.N is missing, "

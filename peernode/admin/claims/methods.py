@@ -15,8 +15,8 @@ from ...limits import SYNC_WAIT_MS_MAX
 from ...responses import CaughtUp, MissingData, OkToStop
 from .bridges import ask_bridges
 from .interface import NodeClaims
-from .leaf import LeafClaims
 from .member import MemberClaims
+lazy from .leaf import LeafClaims
 
 CLAIMS = FeatureState[NodeClaims](
     lambda api: MemberClaims(api) if api.node.uplink is None else LeafClaims(api, api.node.uplink)

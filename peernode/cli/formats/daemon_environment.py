@@ -8,8 +8,8 @@ import os
 import re
 import shlex
 from collections.abc import Iterator, Mapping
-from difflib import get_close_matches
 from typing import Any
+lazy from difflib import get_close_matches
 
 import click
 from click.core import ParameterSource
