@@ -1,6 +1,11 @@
 """Runs the tests that are marked `long` and all seeds (see sampling.py). Start it with `bin/test --long`.
 
 Further options go to pytest. Each failure is printed with the command that replays it.
+
+The run needs root and the programs that CI installs. `platforms` also needs Debian on x86-64 and micromamba, and
+installs nothing: it unpacks its downloads in a temporary directory, or keeps them in the one that
+PEERNODE_TEST_DOWNLOADS names. `coverage` includes the daemons and commands that the tests start, unless these are
+killed, and enforces no minimum.
 """
 
 import argparse

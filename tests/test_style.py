@@ -398,8 +398,8 @@ def test_relative_links_resolve() -> None:
 
 
 def test_every_concept_has_its_command_and_file() -> None:
-    """Every command, option and file in the concept table of docs/glossary.md exists."""
-    page = text_of(ROOT / "docs/glossary.md")
+    """Every command, option and file in the concept table of peernode/README.md exists."""
+    page = text_of(ROOT / "peernode/README.md")
     rows = re.findall(r"^\| (.+?) \| `peernode (.+?)` \| \[(.+?)\]", page, re.MULTILINE)
     assert len(rows) > 10
 

@@ -1,4 +1,8 @@
-"""The release guard: tests that programs, data and clusters that rely on a released version keep working."""
+"""The release guard: tests that programs, data and clusters that rely on a released version keep working.
+
+It does not cover DNS names, the options of Redis commands, or the fields of `INFO`, `/v1/overview` and server-sent
+events. `bin/test tests/release --all-releases` goes beyond the newest release.
+"""
 
 VERSIONS = {
     "2d99dc6": "0.1.0",

@@ -2,6 +2,13 @@
 
 Without COMMIT it describes the current code. The recorded operations follow the newest release, so older commits do
 not support all of them.
+
+To record a release:
+
+1. Call its new commands, methods and routes in a module such as responses_0_6.py, and list that in responses.py.
+2. Save this program's output as offer-COMMIT.json.
+3. Add the commit to __init__.py, and its tests to `PYTEST_ARGUMENTS` in test_old_tests.py.
+4. Add its formats to the table in docs/internals/storage.md, with a test that opens each new one.
 """
 
 import json

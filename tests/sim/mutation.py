@@ -6,7 +6,11 @@
         patch.setattr(ShardSupervisor, "_may_drop", ...)
 
 A mutant is applied before its scenario builds any node. A scenario reports a violation by failing an assertion. One
-that goes on after a violation is a generator, and yields the messages.
+that goes on after a violation is a generator, and yields the messages. Prefer a script as the scenario, because
+random runs suit only bugs that most seeds find.
+
+Parametrize one test with `mutants_of(MODULE)`, and mark it `long`. Parametrize another with their `scripts_of`, to
+run the same scenarios unpatched.
 """
 
 import re

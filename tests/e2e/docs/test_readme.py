@@ -55,7 +55,9 @@ NETWORKS = "docs/operations/networks.md"
 BACKUP, SOCKET = "docs/operations/backup.md", "docs/reference/rpc.md"
 REDIS, HTTP = "docs/reference/redis.md", "docs/reference/http.md"
 GUIDE_PAGES = [
-    f"docs/{it}" for it in re.findall(r"^\| \[.*?\]\((guide/.*?)\)", (ROOT / INDEX).read_text(), re.M)
+    f"docs/{it}"
+    for it in re.findall(r"^\| \[.*?\]\((guide/.*?)\)", (ROOT / INDEX).read_text(), re.M)
+    if "```" in (ROOT / "docs" / it).read_text()
 ]
 SECTIONS: dict[str, tuple[str | None, ...]] = {
     README: (QUICK_START, "From Python", SEVERAL_MACHINES),

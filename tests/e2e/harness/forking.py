@@ -4,7 +4,8 @@ Imports are most of the start of a daemon, and nearly all of the cost of a short
 `subprocess` hands each `python -P -m peernode ...` to a fork server. The fork runs `peernode.__main__` and is a child
 of the test process, with the streams, directory and environment that `subprocess` would have given it. This relies on
 PR_SET_CHILD_SUBREAPER, so it is used only on Linux. tests/conftest.py enables it for each test that is not marked
-`fresh_interpreter`. Benchmarks and soak tests that run as programs never use it.
+`fresh_interpreter`, as a test must be that depends on the memory or the command line of such a process.
+`--fresh-interpreters` turns it off for a whole run. Benchmarks and soak tests that run as programs never use it.
 """
 
 import ctypes

@@ -1,6 +1,12 @@
 """No event of events.py changes data or leaves an alarm. This is the mirror image of the table of faults in claims/.
 
-CI runs five events. These commands run a whole year, another one, and one kind of event on a new installation:
+The events happen while clients use a web shop, a Django site and two shops. After each, all that clients were told
+must be true, every service must run, and `health` must pass, except that it must name the commits that a crashed
+failover writer has lost. Clocks, free space and slow links are faked inside the processes. A power cut kills them,
+but loses no unsynced write.
+
+CI runs five events. These commands run a whole year of sixty, with every kind, another year, and one kind of event
+on a new installation:
 
     bin/test --long year
     bin/test --long year --seed 7
