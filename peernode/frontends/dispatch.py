@@ -21,7 +21,7 @@ from ..api.subscriptions import NotificationSink
 from ..features.access.admin_calls import audited, is_administrative
 from ..features.access.user_requests import responder_for, with_private_request_id
 from ..features.conditional_params import ConditionalParams
-from ..features.conditions.methods import with_decider
+from ..features.conditions.methods import must_wait, with_decider
 from ..features.history.writes import with_history
 from ..features.sharding.methods import with_shards
 from ..features.watch_names import following_name
@@ -163,10 +163,29 @@ def call(
         respond = audited(api, name, checked, sink, respond, is_owner=is_owner)
     if api.node.disk.state.refuses_values:
         api.runtime.disk.report()  # space may have been freed since the last periodic check
+    if api.node.conditions.is_used and is_held(api, name, method, checked, respond, sink):
+        return
     if type(checked) is KvPut and puts.add(checked, respond):
         return
     puts.submit()
     invoke(api, name, method, checked, respond, sink)
+
+
+def is_held(
+    api: Api,
+    name: str,
+    method: MethodHandler,
+    params: Params,
+    respond: Responder[Any],
+    sink: NotificationSink,
+) -> bool:
+    """Return whether a write waits for a conditional one of its key. It is then invoked later."""
+
+    def retry() -> None:
+        if not must_wait(api, params, retry):
+            invoke(api, name, method, params, respond, sink)
+
+    return must_wait(api, params, retry)
 
 
 def invoke(

@@ -1,5 +1,6 @@
 """Gives the RPC methods that can have a condition the form that runs it on the decider."""
 
+from collections.abc import Callable
 from functools import partial
 from typing import Any
 
@@ -9,6 +10,7 @@ from peernode.protocol.features.conditions.inputs import DecideHere
 
 from ...api.access.forwarding import caller_of
 from ...api.api import Api
+from ...api.data.incr_touch import KvTouch
 from ...api.data.kv import KvDelete, KvMput, KvPut
 from ...api.rpc_types import Responder
 from ...api.session_tokens import MethodFunction
@@ -16,8 +18,10 @@ from ...api.subscriptions import NotificationSink
 from ...api.writes import blobs_in
 from ..blobs.writes import BlobWrite
 from ..conditional_params import ConditionalParams, is_conditional, mode_of, with_decided
+from ..delete_prefix import KvDeletePrefix
 from ..sharding.routing import ROUTER
 from ..sharding.services import ServiceCall
+from .key_order import ANY_KEY, KEY_ORDER
 from .service import decide
 
 
@@ -47,7 +51,7 @@ def with_decider(name: str, local: MethodFunction) -> MethodFunction:
                     with_decided(reply, "cluster")(outcome)
 
             caller = caller_of(sink.login, api.shared.needs_of(api, name, params)) if sink.login else None
-            decide(api, ServiceCall(name, params, True, [], caller), mode, on_decided)
+            decide(api, ServiceCall(name, params, True, [], caller), keys_of(params), mode, on_decided)
 
         if mode is ConditionMode.LOCAL or (conditions.is_bypassed and not conditions.election.is_founder):
             run_here(respond)
@@ -59,6 +63,24 @@ def with_decider(name: str, local: MethodFunction) -> MethodFunction:
             forward(respond)
 
     return method
+
+
+def must_wait(api: Api, params: object, retry: Callable[[], None]) -> bool:
+    """Return whether a request is a write that waits for its turn (key_order.py). `retry` is then called later."""
+    order = KEY_ORDER.get(api)
+    if not order.undecided or not isinstance(params, ConditionalParams | KvTouch | KvDeletePrefix):
+        return False
+    if isinstance(params, KvPut) and params.lives is not None:
+        return False  # it must not outlive its connection
+    resume = partial(ROUTER.get(api).in_batch, retry)
+    has_condition = isinstance(params, ConditionalParams) and is_conditional(params)
+    return order.try_hold(keys_of(params), resume, is_conditional=has_condition)
+
+
+def keys_of(params: ConditionalParams | KvTouch | KvDeletePrefix) -> list[bytes]:
+    if isinstance(params, KvDeletePrefix):
+        return [ANY_KEY]
+    return [item.key for item in params.items] if isinstance(params, KvMput) else [params.key]
 
 
 def concerns_ephemeral_key(api: Api, keyspace: int, params: ConditionalParams) -> bool:

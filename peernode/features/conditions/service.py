@@ -26,6 +26,7 @@ from ...api.api import Api
 from ...limits import CLIENTS_BATCH_S
 from ..sharding.routing import ROUTER, UNENCODABLE, run_service
 from ..sharding.services import ServiceCall, decode_call, decode_result, encode_result
+from .key_order import KEY_ORDER
 
 OnDecided = Callable[[object, Head | None], None]
 """Receives the result of a service, its error, or `DecideHere`, and the decider's last write if it has answered."""
@@ -42,10 +43,14 @@ def start(api: Api) -> None:
     Executor(api)
 
 
-def decide(api: Api, call: ServiceCall, mode: ConditionMode, on_decided: OnDecided) -> None:
-    """Have the decider run a service on its root store."""
+def decide(
+    api: Api, call: ServiceCall, keys: list[bytes], mode: ConditionMode, on_decided: OnDecided
+) -> None:
+    """Have the decider run a service on its root store. This node's plain writes of `keys` wait for the outcome."""
+    order = KEY_ORDER.get(api)
 
     def on_outcome(outcome: Outcome) -> None:
+        order.end(keys)
         if isinstance(outcome, Decided):
             on_decided(decode_result(outcome.body), outcome.written)
         else:
@@ -56,6 +61,7 @@ def decide(api: Api, call: ServiceCall, mode: ConditionMode, on_decided: OnDecid
     except OverflowError, UnicodeError:
         on_decided(UNENCODABLE, None)
     else:
+        order.begin(keys)
         api.dispatch(Decide(on_outcome, body, mode, call.is_write))
 
 

@@ -50,11 +50,12 @@ class RedisConnection:
         self.session = open_session(self)
         self._context = self.session.context
         self._buffers = self._context.buffers
+        self._decider = None if self.session.is_cluster else DeciderClient(self.session, self)
         self._dispatcher = CommandDispatcher(
             self.session,
             loop.is_iteration_over,
             SlotRouter(self.session, self, shards),
-            None if self.session.is_cluster else DeciderClient(self.session, self),
+            self._decider,
         )
         self.parser = RespParser(is_authenticated=self.session.is_authenticated)
         self._replies: list[bytes] = []
@@ -166,11 +167,18 @@ class RedisConnection:
         )
         return is_within_limits or not self._unsent_bytes
 
+    @property
+    def _has_paused_requests(self) -> bool:
+        """Whether received requests wait for their turn. As in Redis, they run even if the client has gone."""
+        is_paused = self._deferred is not None or self._is_throttled
+        return is_paused and bool(self.parser.unparsed_bytes or self._unread or self._retry_request)
+
     def defer_reply(self) -> DeferredReply:
         """Return a deferred reply, and suspend this connection's requests until that reply is sent."""
 
         def send_reply(message: bytes) -> None:
             assert self._deferred is deferred, "answered twice"
+            self._is_throttled = self._has_paused_requests  # they run before the end of the stream is read
             self._deferred = None
             self.enqueue(b"" if is_silent else message)
             self._loop.resume_later(self)
@@ -321,7 +329,7 @@ class RedisConnection:
         context = self._context
         session = self.session
         parser = self.parser
-        if self._work is not None:
+        if self._work is not None and not (self._decider and self._decider.holds_slice()):
             self._continue_work(self._work)  # even after a disconnect, so that FLUSHDB runs to completion
         if self._is_closed:
             return
@@ -474,8 +482,10 @@ class RedisConnection:
             except BlockingIOError:
                 sent = 0
             except OSError:
-                self.close()
-                return
+                if not self._has_paused_requests:
+                    self.close()
+                    return
+                sent = len(self._send_buffer)
             del self._send_buffer[:sent]
             self._add_unsent_bytes(-sent)
             if self._is_throttled and self._has_output_capacity:

@@ -59,6 +59,9 @@ class DatabaseRouter(Protocol):
 class ConditionRouter(Protocol):
     """Decides where a client's conditional requests run. Implemented by `DeciderClient`."""
 
+    undecided_keys: dict[bytes, int]
+
+    def hold(self, command: Command, arguments: list[bytes]) -> DeferredReply | None: ...
     def run(
         self,
         command: Command,
@@ -78,6 +81,7 @@ class CommandDispatcher:
         decider: ConditionRouter | None = None,
     ) -> None:
         self._decider, self._election = decider, session.context.api.node.conditions.election
+        self._undecided_keys = decider.undecided_keys if decider else {}
         self._session = session
         self._commands = session.commands
         self._router = router
@@ -100,9 +104,7 @@ class CommandDispatcher:
             return self._reject(session.context.too_large_error)
         command = self._commands.get(arguments[0]) or self._commands.get(arguments[0].lower())
         if command is None:
-            if arguments[0].lower() in HTTP_WORDS:
-                return refuse_http_client(session)
-            return self._reject(unknown_command_error(arguments))
+            return self._reject_unknown(arguments)
         if command.subcommands and len(arguments) > 1:
             subcommand = command.subcommands.get(arguments[1].lower())
             if subcommand is None and not command.unsupported_error:
@@ -115,13 +117,12 @@ class CommandDispatcher:
         if not session.is_authenticated and not command.allows_no_auth:
             audit_missing_login(session)
             return self._reject(NO_AUTH)
-        if session.subscriptions and session.protocol == 2 and not command.allows_subscribers:
-            allowed = (
-                "only (P|S)SUBSCRIBE / (P|S)UNSUBSCRIBE / PING / QUIT / RESET are allowed in this context"
-            )
-            return self._reject(f"ERR Can't execute '{command.name}': {allowed}")
+        if session.subscriptions and (refusal := self._subscriber_refusal(command)):
+            return refusal
         if (session.login or session.is_on_leaf) and (refusal := self._refusal(command, arguments)):
             return refusal
+        if self._undecided_keys and (held := self._hold(command, arguments)):
+            return held
         if command.as_write is not None and self._buffer_write(command, arguments):
             return OK
         self._sets.submit()
@@ -138,12 +139,26 @@ class CommandDispatcher:
             return session.run(command, arguments)  # the most frequent case of `_run`
         return self._run(command, arguments)
 
+    def _reject_unknown(self, arguments: list[bytes]) -> bytes:
+        if arguments[0].lower() in HTTP_WORDS:
+            return refuse_http_client(self._session)
+        return self._reject(unknown_command_error(arguments))
+
     def _reject_arity(self, command: Command) -> bytes:
         reason = f"wrong number of arguments for '{command.name}' command"
         if command.name == "exec":
             self._session.leave_transaction()
             return error(f"EXECABORT Transaction discarded because of: {reason}")
         return self._reject(f"ERR {reason}")
+
+    def _subscriber_refusal(self, command: Command) -> bytes | None:
+        if self._session.protocol != 2 or command.allows_subscribers:
+            return None
+        allowed = "only (P|S)SUBSCRIBE / (P|S)UNSUBSCRIBE / PING / QUIT / RESET are allowed in this context"
+        return self._reject(f"ERR Can't execute '{command.name}': {allowed}")
+
+    def _hold(self, command: Command, arguments: list[bytes]) -> DeferredReply | None:
+        return self._decider.hold(command, arguments) if self._decider else None
 
     def _refusal(self, command: Command, arguments: list[bytes]) -> bytes | None:
         """Return the error reply if the session's user may not run a command."""
@@ -300,6 +315,7 @@ class CommandDispatcher:
             session.login is not None
             or self._needs_single_requests()
             or (self._needs_routing and not self._router.is_unsharded())
+            or (self._undecided_keys and not self._undecided_keys.keys().isdisjoint(keys))
         ):
             return False
         try:

@@ -1,9 +1,10 @@
 """Clients on different connected members race, and exactly one wins."""
 
 import http.client
+import socket
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, closing
-from threading import Barrier
+from threading import Barrier, Event
 
 import pytest
 
@@ -160,3 +161,66 @@ def test_every_writing_command_is_classified():
     plain = {"setex", "psetex", "getex", "mset", "del", "unlink", "flushdb", "flushall", "persist"}
     plain |= {"hset", "hmset", "hdel", "hpersist", "sadd", "srem", "zrem"}
     assert {command.name for command in COMMANDS.values() if command.writes} - CONDITIONS.keys() == plain
+
+
+@pytest.mark.parametrize("role", [0, 2], ids=["decider", "other"])
+@pytest.mark.parametrize(
+    ("setup", "repeated", "plain", "question", "lost"),
+    [
+        ("SET KEY 1", "APPEND KEY 0", "EXPIRE KEY 600", "TTL KEY", b":-1\r\n"),
+        (
+            "HSET KEY f 1",
+            "HINCRBY KEY f 1",
+            "HEXPIRE KEY 600 FIELDS 1 f",
+            "HTTL KEY FIELDS 1 f",
+            b"*1\r\n:-1\r\n",
+        ),
+        ("SET KEY 1", "APPEND KEY 0", "SET KEY 2", "GETRANGE KEY 0 0", b"$1\r\n1\r\n"),
+        ("SET KEY 1", "APPEND KEY 0", "DEL KEY", "GETRANGE KEY 0 0", b"$1\r\n1\r\n"),
+        ("SET KEY 1", "APPEND KEY 0", "put", "GETRANGE KEY 0 0", b"$1\r\n1\r\n"),
+        ("SET KEY 1", "APPEND KEY 0", "FLUSHDB", "GETRANGE KEY 0 0", b"$1\r\n1\r\n"),
+        ("SET KEY 1", "APPEND KEY 0", "delete_prefix", "GETRANGE KEY 0 0", b"$1\r\n1\r\n"),
+    ],
+    ids=["expire", "hexpire", "set", "del", "put", "flushdb", "delete-prefix"],
+)
+def test_decision_undoes_no_plain_write_of_the_same_node(
+    shared, role, setup, repeated, plain, question, lost
+):
+    """One client keeps a conditional write in flight, and another client of its node writes the same key."""
+    name = shared.roles()[role]
+    with shared.redis(name) as first, shared.redis(name) as second, ThreadPoolExecutor(1) as pool:
+        for number in range(ROUNDS):
+            key = f"{name}/{plain}/{number}"
+
+            def ask(redis, request, key=key):
+                return redis(*(key if word == "KEY" else word for word in request.split()))
+
+            def repeat(is_done):
+                while not is_done.is_set():
+                    ask(first, repeated)
+
+            ask(second, setup)
+            repeating = pool.submit(repeat, is_done := Event())
+            ask(second, repeated)
+            if plain == "put":
+                shared.client(name).put(key, "2", keyspace="redis")
+            elif plain == "delete_prefix":
+                shared.client(name).call("kv.delete_prefix", prefix=key, keyspace="redis")
+            else:
+                ask(second, plain)
+            is_done.set()
+            repeating.result()
+            assert ask(second, question) != lost
+
+
+@pytest.mark.parametrize("role", [0, 2], ids=["decider", "other"])
+def test_pipeline_runs_although_its_client_has_gone(shared, role):
+    """The commands that wait behind a decision are executed after a client has sent them and closed at once."""
+    name = shared.roles()[role]
+    host, _, port = shared.address(name, "redis").rpartition(":")
+    keys = [f"gone/{name}/{number}" for number in range(ROUNDS)]
+    for key in keys:
+        with socket.create_connection((host, int(port))) as client:
+            client.sendall(f"INCR {key}\r\nPING\r\n".encode() * 3 + f"SET {key} done\r\n".encode())
+    with shared.redis(name) as redis:
+        shared.wait_until(lambda: all(redis("GET", key) == b"$4\r\ndone\r\n" for key in keys))

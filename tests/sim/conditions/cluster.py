@@ -158,6 +158,7 @@ class Cluster:
         service.decide(
             self.apis[host.runtime],
             ServiceCall("redis.decide", batch, is_write, []),
+            [],
             ConditionMode.STRICT,
             lambda outcome, _: send.send_nowait(outcome),
         )

@@ -17,6 +17,7 @@ from peernode.protocol.wire.fields import Head
 
 from ....api.access.forwarding import caller_of
 from ....features.conditional_params import mode_of
+from ....features.conditions.key_order import ANY_KEY, KEY_ORDER
 from ....features.conditions.service import decide
 from ....features.sharding.services import UNKNOWN_RESULT, ServiceCall
 from ....limits import REDIS_BATCH_BYTES, REDIS_RUN_COMMANDS_MAX
@@ -47,10 +48,37 @@ class DeciderClient:
     def __init__(self, session: RedisSession, connection: PipelinedConnection) -> None:
         self._session, self._connection = session, connection
         self._api, self._conditions = session.context.api, session.context.api.node.conditions
+        self._order = KEY_ORDER.get(self._api)
+        self.undecided_keys = self._order.undecided
         self._undecided: dict[int, list[bytes]] = {}
         """The requests of the last batch that no member has decided, by their `id`."""
         self._refusal = ""
         """The error for those requests, or an empty string if this node decides them."""
+
+    def hold(self, command: Command, arguments: list[bytes]) -> DeferredReply | None:
+        """Suspend a validated request if it writes a key that is not free for it (key_order.py)."""
+        if self._session.queue is not None and command.name != "exec":
+            return None
+        keys = self._keys_written_by(command, arguments)
+        if not keys or (self.undecided_keys.keys().isdisjoint(keys) and not self._order.is_awaited(keys)):
+            return None
+        has_condition = is_conditional(command, arguments) or must_be_decided(
+            self._session, command, arguments
+        )
+        is_held = self._order.try_hold(keys, self._connection.wake, is_conditional=has_condition)
+        return self._connection.suspend(arguments) if is_held else None
+
+    def holds_slice(self) -> bool:
+        """Return whether the next slice of the client's incremental command waits in the same way."""
+        is_flush = self._session.last_command in ("flushdb", "flushall")
+        return is_flush and self._order.try_hold([ANY_KEY], self._connection.wake, is_conditional=False)
+
+    def _keys_written_by(self, command: Command, arguments: list[bytes]) -> list[bytes]:
+        if command.name == "exec":
+            return [key for queued in self._session.queue or () for key in self._keys_written_by(*queued)]
+        if command.name in SCRIPT_COMMANDS:
+            return command.keys_in(arguments)
+        return (command.keys_in(arguments) or [ANY_KEY]) if command.writes else []
 
     def run(self, command: Command, arguments: list[bytes], execute: Execute) -> bytes | DeferredReply:
         """Return the reply to a validated request. `execute` runs it on this node.
@@ -117,7 +145,7 @@ class DeciderClient:
     def _forward(self, command: Command, arguments: list[bytes], mode: ConditionMode) -> DeferredReply:
         session = self._session
         requests = [arguments]
-        watched = []
+        written, watched = self._keys_written_by(command, arguments), []
         finish: Callable[[list[bytes]], list[bytes]] = list
         if command.name == "watch":
             keys = [
@@ -131,14 +159,15 @@ class DeciderClient:
         else:
             calls = [Call([with_script_text(session, command, arguments)])]
             if not session.replies_to_skip:
-                self._read_ahead(requests, calls)
+                written += self._read_ahead(requests, calls)
         batch = CommandBatch(
             3 if session.protocol == 3 else 2, calls, session.database_number, caller_of(session.login)
         )
         params = DecidedBatch(batch, session.frontend.keyspace_overrides, watched)
         deferred = session.defer_reply()
         on_decided = partial(self._on_decided, requests, finish, deferred, session.replies_to_skip)
-        decide(self._api, ServiceCall("redis.decide", params, command.name != "watch", []), mode, on_decided)
+        call = ServiceCall("redis.decide", params, command.name != "watch", [])
+        decide(self._api, call, written, mode, on_decided)
         return deferred
 
     def _transaction(self) -> Call:
@@ -154,11 +183,15 @@ class DeciderClient:
                 commands[-1] = with_script_text(self._session, command, arguments)
         return Call([*commands, [b"exec"]])
 
-    def _read_ahead(self, requests: list[list[bytes]], calls: list[Call]) -> None:
-        """Append the client's buffered commands on keys, up to the last conditional one."""
+    def _read_ahead(self, requests: list[list[bytes]], calls: list[Call]) -> list[bytes]:
+        """Append the client's buffered commands on keys, up to the last conditional one.
+
+        Return the keys that they write.
+        """
         session = self._session
         size = calls[0].size
         count = 1
+        written, key_count = list[bytes](), 0
         while len(requests) < REDIS_RUN_COMMANDS_MAX and size < REDIS_BATCH_BYTES:
             if (request := self._connection.read_ahead()) is None:
                 break
@@ -166,11 +199,16 @@ class DeciderClient:
             command = session.commands.get(request[0].lower())
             if command is None or (call := self._call_for(command, request)) is None:
                 break
+            if self._order.is_awaited(keys := self._keys_written_by(command, request)):
+                break
             calls.append(call)
             size += call.size
-            count = len(calls) if is_conditional(command, request) else count
+            written += keys
+            if is_conditional(command, request):
+                count, key_count = len(calls), len(written)
         self._put_back(requests[count:])
         del requests[count:], calls[count:]
+        return written[:key_count]
 
     def _call_for(self, command: Command, request: list[bytes]) -> Call | None:
         """Return the call for a pipelined request, or None if it must be handled on its own."""

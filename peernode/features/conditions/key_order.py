@@ -1,0 +1,67 @@
+"""Keeps a node's plain writes of a key apart from its conditional ones, which another turn or member executes.
+
+A plain write in between would be concurrent with the decision, and one of the two could undo the other. For example,
+`APPEND` would restore the TTL that an `EXPIRE` has just changed. The clients of one node must not notice that.
+"""
+
+from collections.abc import Callable, Iterable
+from typing import NamedTuple
+
+from ...api.api import FeatureState
+
+Resume = Callable[[], None]
+
+ANY_KEY = b""
+"""Stands for the keys of a write such as FLUSHDB, and is therefore among those of every conditional write."""
+
+
+class Waiting(NamedTuple):
+    """The requests that wait for one key. Each kind runs together, so that a busy key still shares round trips."""
+
+    plain: dict[Resume, None]
+    conditional: dict[Resume, None]
+
+
+class KeyOrder:
+    """Holds a plain write back until the conditional writes of its key have their responses.
+
+    Further conditional writes of that key then wait too, so the delay is that of one decision. Keys are compared
+    without their keyspaces, because a transaction or a script can select another one.
+    """
+
+    def __init__(self) -> None:
+        self.undecided: dict[bytes, int] = {}
+        """For each key, the number of this node's conditional writes that have no response yet."""
+        self._waiting: dict[bytes, Waiting] = {}
+
+    def begin(self, keys: Iterable[bytes]) -> None:
+        undecided = self.undecided
+        for key in (ANY_KEY, *keys):
+            undecided[key] = undecided.get(key, 0) + 1
+
+    def end(self, keys: Iterable[bytes]) -> None:
+        undecided, released = self.undecided, list[Waiting]()
+        for key in (ANY_KEY, *keys):
+            if count := undecided.pop(key) - 1:
+                undecided[key] = count
+            elif key in self._waiting:
+                released.append(self._waiting.pop(key))
+        for waiting in released:
+            for resume in (*waiting.plain, *waiting.conditional):
+                resume()
+
+    def try_hold(self, keys: Iterable[bytes], resume: Resume, *, is_conditional: bool) -> bool:
+        """Return whether a write must wait. If so, `resume` is called when it should ask again."""
+        busy, keys = (self._waiting, (ANY_KEY, *keys)) if is_conditional else (self.undecided, keys)
+        if (key := next(filter(busy.__contains__, keys), None)) is None:
+            return False
+        waiting = self._waiting.setdefault(key, Waiting({}, {}))
+        (waiting.conditional if is_conditional else waiting.plain)[resume] = None
+        return True
+
+    def is_awaited(self, keys: Iterable[bytes]) -> bool:
+        """Return whether a plain write waits for one of the keys."""
+        return bool(self._waiting) and not self._waiting.keys().isdisjoint((ANY_KEY, *keys))
+
+
+KEY_ORDER = FeatureState(lambda _: KeyOrder())
