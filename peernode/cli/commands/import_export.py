@@ -118,7 +118,8 @@ def import_keys(
 
     Other formats: exports from Consul (consul kv export) and etcd (etcdctl get --prefix "" -w json, or the v2 API),
     .env files, CSV tables with the columns key and value, and JSON objects, where {"db": {"host": "h"}} becomes the
-    key db/host. JSON is limited to 64 MiB and two million values, and .env to 2 MiB. Preview with --dry-run.
+    key db/host. JSON is limited to 64 MiB and two million values, and .env to 2 MiB. Keys with a lease in etcd are
+    skipped. Preview with --dry-run.
 
     redis://[USER@]HOST[:PORT][/DB], or rediss:// for TLS: the strings, hashes, sets and sorted sets of one database,
     with their TTLs. They go to the keyspace in which `run --redis` serves that database by default: `redis` for 0,

@@ -75,7 +75,7 @@ def find_records(document: dict[str, object], key_fields: set[str]) -> list[str]
 
 
 def extract_items(document: object, kind: str) -> tuple[ParsedItems, list[str]]:
-    """Return the items of a JSON document, and notes on data that is not imported, such as leases.
+    """Return the items of a JSON document, and notes on data that is not imported, such as flags.
 
     Raises ValueError if the document is not a usable document of the given `kind`.
     """
@@ -85,7 +85,7 @@ def extract_items(document: object, kind: str) -> tuple[ParsedItems, list[str]]:
         case "etcd", {"node": dict() as node}:
             return flatten_etcd_node(node), []
         case "etcd", {"kvs": [*rows], **rest}:
-            return read_etcd_range(rows, has_more=bool(rest.get("more")))
+            return read_etcd_range(rows, has_more=bool(rest.get("more"))), []
         case "etcd", {"header": _, "count": count} if count != "0":
             raise ValueError("the export has no keys; export again without --count-only")
         case "etcd", {"header": _, **rest} if rest.keys() <= ETCD_RANGE_FIELDS:  # an empty range has no kvs
@@ -100,19 +100,16 @@ def extract_items(document: object, kind: str) -> tuple[ParsedItems, list[str]]:
 # Exports
 
 
-def read_etcd_range(rows: list[Any], *, has_more: bool) -> tuple[ParsedItems, list[str]]:
-    """Return the items and notes of a response of etcd's v3 API."""
+def read_etcd_range(rows: list[Any], *, has_more: bool) -> ParsedItems:
+    """Return the items of a response of etcd's v3 API."""
     if rows and not any("value" in row for row in rows if isinstance(row, dict)):
         raise ValueError(
             "the export has no values, so importing it would overwrite keys with empty values; "
             "export again without --keys-only"
         )
-    notes = []
-    if leased := sum(row.get("lease", "0") != "0" for row in rows if isinstance(row, dict)):
-        notes.append(f"leases are not imported; leased keys that will not expire: {leased}")
     reason = "etcd has more keys than it contains; export again without --limit"
     rest = [Skipped(b"the export", reason, is_failure=True)] if has_more else []
-    return chain(decode_rows(rows), rest), notes
+    return chain(decode_rows(rows), rest)
 
 
 def read_consul_export(rows: list[Any]) -> tuple[ParsedItems, list[str]]:
@@ -135,7 +132,7 @@ def decode_rows(
     """Yield an item for each row of an etcd or Consul export.
 
     Values are in base64, and so are keys unless `has_plain_keys` is set. A missing value is treated as empty, unless
-    it is among the `required` fields.
+    it is among the `required` fields. A key with a lease is skipped, because the export does not say when that ends.
     """
     for number, row in enumerate(rows, 1):
         location = b"entry %d" % number
@@ -144,10 +141,14 @@ def decode_rows(
             continue
         try:
             key = string_bytes(row["key"])
+            key = key if has_plain_keys else b64decode(key, validate=True)
             value = b"" if row.get("value") is None else string_bytes(row["value"])
-            yield NewItem(
-                key if has_plain_keys else b64decode(key, validate=True), b64decode(value, validate=True)
-            )
+            if row.get("lease", "0") == "0":
+                yield NewItem(key, b64decode(value, validate=True))
+            else:
+                yield Skipped(
+                    key, "it has a lease, and would never expire here; let its owner register it again"
+                )
         except KeyError, TypeError, ValueError:
             yield Skipped(
                 location, "the key is missing, or the key or value is not valid base64", is_failure=True

@@ -3,6 +3,7 @@
 import gzip
 import io
 import json
+import re
 from pathlib import Path
 
 import pytest
@@ -27,7 +28,8 @@ CONSUL = """[
 CONSUL_HTTP = '[{"LockIndex": 0, "Key": "app/db/host", "Flags": 0, "Value": "ZGIuZXhhbXBsZS5jb20="}]'
 ETCD = (
     '{"header":{"cluster_id":14841639068965178418,"revision":4},"kvs":[{"key":"Zm9v","create_revision":2,'
-    '"mod_revision":2,"version":1,"value":"YmFy"},{"key":"ZW1wdHk=","mod_revision":4,"lease":7587}],"count":2}'
+    '"mod_revision":2,"version":1,"value":"YmFy"},{"key":"ZW1wdHk=","mod_revision":4},'
+    '{"key":"bGVhZGVy","value":"bjE=","lease":7587}],"count":3}'
 )
 SETTINGS = '{"db": {"host": "h", "ratio": 1.10, "tags": [1.10, "ü"]}, "on": true, "none": null}'
 DOTENV = """# settings
@@ -79,7 +81,7 @@ def read(
             (
                 "etcd",
                 {"foo": "bar", "empty": ""},
-                ["leases are not imported; leased keys that will not expire: 1"],
+                ["leader: it has a lease, and would never expire here; let its owner register it again"],
             ),
         ),
         ("none.json", '{"header":{"revision":4}}', ("etcd", {}, [])),
@@ -292,9 +294,9 @@ def test_dotenv_comment_is_not_part_of_the_value(tmp_path: Path) -> None:
 def test_keys_without_their_values_are_refused(tmp_path: Path) -> None:
     """The output of `etcdctl get --keys-only` is rejected. A partial etcd export is reported."""
     with pytest.raises(PeernodeError, match=r"the export has no values, .* without --keys-only"):
-        read(tmp_path, "etcd.json", ETCD.replace(',"value":"YmFy"', ""))
+        read(tmp_path, "etcd.json", re.sub(r',"value":"[^"]*"', "", ETCD))
     _, keys, told = read(tmp_path, "etcd.json", ETCD.replace('"count"', '"more":true,"count"'))
-    assert (keys["foo"], told[0]) == (
+    assert (keys["foo"], told[-1]) == (
         "bar",
         "the export: etcd has more keys than it contains; export again without --limit",
     )
