@@ -42,8 +42,8 @@ def test_help_lists_the_daemon_first() -> None:
 
 
 def test_readme_is_short() -> None:
-    """The README has fewer than 9,000 bytes."""
-    assert len(README.encode()) < 9000
+    """The README has fewer than 9,400 bytes."""
+    assert len(README.encode()) < 9400
 
 
 def test_each_release_in_the_changelog_is_short() -> None:

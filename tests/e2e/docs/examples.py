@@ -21,6 +21,7 @@ READS = re.compile(
 )
 PLACEHOLDER = re.compile(r"(<[a-z-]+>|\.\.\.)")
 JOB_NOTICE = re.compile(r"^(\[\d+\]|.*\bKilled\b).*\n", re.MULTILINE)
+FILE_NAME = re.compile(r"(?:#|//) (\S+\.(?:py|mjs|sh))$")
 DONE = re.compile(r"\n?\x1e(\d+)\x1e\n")
 README, INDEX, GETTING_STARTED = "README.md", "docs/README.md", "docs/guide/getting-started.md"
 QUICK_START, SEVERAL_MACHINES = "Quick start", "Several machines"
@@ -28,6 +29,8 @@ TASKS = [f"docs/operations/{it}.md" for it in ("upgrading", "undo", "replace-a-m
 """The pages that test_tasks.py runs."""
 SHARDING, DNS = "docs/guide/sharding.md", "docs/guide/dns.md"
 """The pages that test_guide.py in tests/e2e/sharding and in tests/e2e/dns runs."""
+MOVING_IN = "docs/guide/from-redis-and-etcd.md"
+"""The page that test_moving_in.py runs."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -74,6 +77,17 @@ def steps_of(block: Block) -> list[Step]:
         else:
             steps[-1].shown.append(line)
     return steps
+
+
+def run_blocks(blocks: list[Block], shell: Shell, bindings: dict[str, str]) -> None:
+    for block in blocks:
+        if block.language == "console":
+            for step in steps_of(block):
+                bindings |= run_step(step, shell, bindings)
+        else:
+            name = FILE_NAME.match(block.lines[0])
+            assert name, f"a block of {block.language} without a file name: {block.lines[0]}"
+            (shell.directory / name[1]).write_text("\n".join(block.lines) + "\n")
 
 
 def run_step(

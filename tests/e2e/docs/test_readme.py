@@ -31,24 +31,21 @@ from .examples import (
     DNS,
     GETTING_STARTED,
     INDEX,
+    MOVING_IN,
     QUICK_START,
     README,
     ROOT,
     SEVERAL_MACHINES,
     SHARDING,
     TASKS,
-    Block,
     Shell,
     Step,
     blocks_of,
     matches,
+    run_blocks,
     run_step,
     shell_in,
-    steps_of,
 )
-
-FILE_NAME = re.compile(r"(?:#|//) (\S+\.(?:py|mjs|sh))$")
-
 
 MONITORING, DEPLOYMENT = "docs/operations/monitoring.md", "docs/operations/deployment.md"
 NETWORKS = "docs/operations/networks.md"
@@ -144,7 +141,7 @@ def test_guide(tmp_path: Path) -> None:
         try:
             bindings: dict[str, str] = {}
             run_section(INDEX, "Run the examples", shell, bindings)
-            for page in (it for it in GUIDE_PAGES if it not in (SHARDING, DNS)):
+            for page in (it for it in GUIDE_PAGES if it not in (SHARDING, DNS, MOVING_IN)):
                 run_section(page, None, shell, bindings)
         finally:
             shell.run("bin/peernode cluster down --purge")
@@ -257,17 +254,6 @@ def test_a_line_that_differs_is_found() -> None:
 def run_section(page: str, section: str | None, shell: Shell, bindings: dict[str, str]) -> None:
     """Run a section's blocks. `bindings` maps placeholders to words, and is updated in place."""
     run_blocks(blocks_of(page, section), shell, bindings)
-
-
-def run_blocks(blocks: list[Block], shell: Shell, bindings: dict[str, str]) -> None:
-    for block in blocks:
-        if block.language == "console":
-            for step in steps_of(block):
-                bindings |= run_step(step, shell, bindings)
-        else:
-            name = FILE_NAME.match(block.lines[0])
-            assert name, f"a block of {block.language} without a file name: {block.lines[0]}"
-            (shell.directory / name[1]).write_text("\n".join(block.lines) + "\n")
 
 
 # The shell
