@@ -62,6 +62,8 @@ class SyncedTable(NamedTuple):
     key: tuple[str, ...]
     defaults: Row
     types: dict[str, str]
+    declared: dict[str, str]
+    """The full type of each column, such as `numeric(10,2)`."""
 
 
 class PendingRow(NamedTuple):

@@ -7,6 +7,7 @@ both the row and its delete.
 """
 
 import os
+from collections import defaultdict
 from collections.abc import Callable, Collection, Iterable
 from contextlib import AbstractContextManager, suppress
 from typing import assert_never
@@ -17,6 +18,7 @@ from ..version_store import VersionStore, VersionWrite
 from ..versions import ID_BYTES, ItemVersion, StoredVersions, nearest_ancestors
 from . import primary_key_changes
 from .backend import Backend, IncompatibleRow, PendingRow, SyncedTable, reason_of
+from .conversions import TypeHistory
 from .hold_reasons import REVERTED
 from .new_columns import classify_new_columns, is_among, values_of
 from .old_deletes import MAYBE_DELETED, MAYBE_SENT, OldRowDeletes
@@ -77,6 +79,8 @@ class RowMerger:
         self._policy = policy
         self._transaction = transaction
         self.tables: dict[str, SyncedTable] = {}
+        self.types = defaultdict[str, TypeHistory](TypeHistory)
+        """The conversions of each table. A row that has passed another one raises UnknownConversion."""
         self._bridge_id = bridge_id
         self.policy_warning = ""
         """A warning for the log, set once a row arrives from a node that uses a different conflict policy."""
@@ -250,6 +254,7 @@ class RowMerger:
     ) -> OutgoingRow:
         """Read a row from the change log, and return the plan for it. outgoing_rows.py describes the cases."""
         backend, table = self._backend, self.tables[pending.table]
+        self.types[table.name].check(table.name, stored)
         key = backend.parse_key(table, pending.key_text)
         try:
             record, current = backend.get_record(store_key), backend.read(table, key)
@@ -309,6 +314,8 @@ class RowMerger:
 
     def _prepare_put(self, row: LoggedRow, version: ItemVersion, context: str) -> OutgoingRow:
         """Return the plan to write `version` to the keyspace, or to hold the row if the keyspace cannot store it."""
+        body, notes = body_of(version), self.types[row.pending.table].annotations()
+        version = version._replace(body=body._replace(resolves=body.resolves + notes))
         if reason := unsendable_reason(version):
             return row.held(reason)
         attempt = None
@@ -337,6 +344,7 @@ class RowMerger:
             return
         backend = self._backend
         (table, key) = located
+        self.types[table.name].check(table.name, stored)
         record = self._backend.get_record(store_key)
         try:
             current = backend.read(table, key)

@@ -139,8 +139,8 @@ class PostgresBackend(Backend):
         elif oid in watched:
             self._check_not_renamed(name, sql)
         column_rows = self.run(
-            "SELECT attnum, attname, typname, attnotnull, pg_get_expr(adbin, adrelid), attidentity != ''"
-            " FROM pg_attribute JOIN pg_type ON pg_type.oid = atttypid"
+            "SELECT attnum, attname, typname, attnotnull, pg_get_expr(adbin, adrelid), attidentity != '',"
+            " format_type(atttypid, atttypmod) FROM pg_attribute JOIN pg_type ON pg_type.oid = atttypid"
             " LEFT JOIN pg_attrdef ON adrelid = attrelid AND adnum = attnum"
             " WHERE attrelid = ? AND attnum > 0 AND NOT attisdropped AND attgenerated = '' ORDER BY attnum",
             oid,
@@ -149,7 +149,7 @@ class PostgresBackend(Backend):
         not_null = {column for _, column, _, is_not_null, *_ in column_rows if is_not_null}
         key = self._key_of(oid, name, names, not_null)
         defaults: Row = {}
-        for _, column, type_name, _, default, is_identity in column_rows:
+        for _, column, type_name, _, default, is_identity, _ in column_rows:
             if is_identity or "nextval(" in (default or ""):
                 raise auto_increment_error(name, column)
             if column in key and type_name not in KEY_TYPES:
@@ -163,13 +163,12 @@ class PostgresBackend(Backend):
                 defaults[column.lower()] = self.run(f"SELECT {as_value(f'({default})', type_name)}")[0][0]
         columns = {column.lower(): quoted(column) for column in names.values()}
         types = {column.lower(): type_name for _, column, type_name, *_ in column_rows}
+        declared = {column.lower(): full_type for _, column, *_, full_type in column_rows}
         self._table_oids[sql] = oid
         self._has_rules |= self.run("SELECT relhasrules FROM pg_class WHERE oid = ?", oid)[0][0]
         synced = [oid for oid in map(self._find, synced_names) if oid] or [oid, *watched]
         self._cascades[sql] = PostgresCascades(self, oid, synced)
-        return SyncedTable(
-            name.lower(), sql, columns, tuple(column.lower() for column in key), defaults, types
-        )
+        return SyncedTable(name.lower(), sql, columns, tuple(map(str.lower, key)), defaults, types, declared)
 
     def _find(self, name: str) -> int | None:
         """Return the oid of `table` or `schema.table`, as it is spelled or else in lower case."""

@@ -186,8 +186,10 @@ class SqliteBackend(Backend):
         for column, default, _ in column_rows:
             with suppress(sqlite3.OperationalError):  # the default calls an application-defined function
                 defaults[column.lower()] = self.run(f"SELECT {default or 'NULL'}")[0][0]
+        types = self.run("SELECT name, type FROM pragma_table_info(?)", name)
+        declared = {column.lower(): full_type.lower() for column, full_type in types}
         table = SyncedTable(
-            name.lower(), quoted(name), columns, tuple(column.lower() for column in key), defaults, {}
+            name.lower(), quoted(name), columns, tuple(map(str.lower, key)), defaults, {}, declared
         )
         self._check_triggers(table, {synced_name.lower() for synced_name in synced_names})
         self._synced |= {table.name, *map(str.lower, synced_names)}

@@ -23,6 +23,7 @@ from ..refused_writes import RefusedWrites
 from ..sqlite_sharing import SharingCheck
 from ..version_store import VersionStore
 from .backend import Backend, SyncedTable
+from .conversions import TypeHistory, UnknownConversion
 from .drift_repair import DriftRepair
 from .merge import RowMerger
 from .old_deletes import OldRowDeletes
@@ -166,6 +167,32 @@ class DatabaseSyncer:
             self._state, self._schema = backend.state(), backend.schema_version()
 
     def run(self) -> None:
+        try:
+            self._run(self._pause_for_conversions())
+        except UnknownConversion as found:
+            with self._transaction(True):
+                self._merger.types[found.table].awaited = found.conversion
+                self._merger.types[found.table].save(self._backend, found.table)
+            raise DatabaseChanged from None
+
+    def _pause_for_conversions(self) -> list[str]:
+        """Record this database's conversions, and pause the tables that await one. Return the reasons."""
+        backend, reasons = self._backend, []
+        for name, table in list(self._merger.tables.items()):
+            types = self._merger.types[name] = TypeHistory.load(self._state, name)
+            if types.declared or f"due/{name}" not in self._state:
+                types.note_migration(backend, table, self._transaction)
+            with self._transaction(True):
+                if reason := types.settle(table):
+                    del self._merger.tables[name]
+                    reasons.append(reason)
+                    backend.set_state(f"due/{name}", self._state.get(f"due/{name}", ""))
+                    backend.set_state("paused", json.dumps(self._pause_reasons + reasons))
+                types.save(backend, name)
+        self._pause_reasons += reasons
+        return reasons
+
+    def _run(self, awaited: list[str]) -> None:
         bridge, tables = self._bridge, self._merger.tables
         with self._watch() as changes:
             for table in tables.values():
@@ -198,7 +225,7 @@ class DatabaseSyncer:
                 bridge.report(self._report)
                 if self._pause_reasons and time.monotonic() > recheck_s:
                     recheck_s = time.monotonic() + PAUSED_RECHECK_S
-                    if self._describe_tables()[1] != self._pause_reasons:
+                    if self._describe_tables()[1] + awaited != self._pause_reasons:
                         raise DatabaseChanged
             with suppress(*self._backend.transient_errors):
                 bridge.state.is_drained = not self._unsent()
@@ -394,6 +421,8 @@ class DatabaseSyncer:
                 return
         with self._transaction(True):
             backend.set_state(due, None)
+            self._merger.types[table.name].declared = table.declared
+            self._merger.types[table.name].save(backend, table.name)
 
     def _has_lost_rows(self, table: SyncedTable) -> bool:
         """Return whether a table's missing rows appear to have been lost by accident rather than deleted.

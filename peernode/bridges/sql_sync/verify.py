@@ -17,6 +17,7 @@ from ..replica_freshness import CATCH_UP_S, POLL_S, staleness_reasons
 from ..version_store import VersionStore
 from .backend import Backend, SyncedTable
 from .comparison import LOCAL_KINDS, DifferenceKind, RowDifference, TableComparison
+from .conversions import TypeHistory
 from .drift_repair import DriftRepair
 from .hold_reasons import explain
 from .merge import RowMerger
@@ -107,6 +108,11 @@ def repair(backend: Backend, node: Client, log: Callable[[str], None]) -> None:
     )
     merger.tables = {table.name: table for table in comparable_tables(backend)[0]}
     merger.sent_ms = int(state["sent_ms"])
+    with transaction(True):
+        for name in table_names(state):
+            types = merger.types[name] = TypeHistory.load(backend.state(), name)
+            if types.awaited and not types.settle(backend.describe(name, ()), accepts=True):
+                types.save(backend, name)
     for table in merger.tables.values():
         for _ in DriftRepair(backend, node, keyspace, merger, transaction, log).steps(table, repairs=True):
             pass
@@ -173,7 +179,8 @@ def comparable_tables(backend: Backend) -> tuple[list[SyncedTable], list[str]]:
                 paused.append(error.message)
                 continue
             copied_columns = json.loads(state.get(f"columns/{name}", "[]"))
-            if f"due/{name}" in state or copied_columns != list(table.columns):
+            is_retyped = TypeHistory.load(state, name).declared not in ({}, table.declared)
+            if f"due/{name}" in state or is_retyped or copied_columns != list(table.columns):
                 paused.append(
                     f"{name}: `sql sync` has not finished its first copy of the table, "
                     "or is still handling a schema change"

@@ -62,7 +62,7 @@ def test_zeros_in_the_header_or_the_schema_are_damage(till, text):
 
 def test_sql_sync_doubts_a_table_only_if_it_is_damaged(till):
     """False findings do not make `sql sync` hold back the delete of a missing row."""
-    table = SyncedTable("sale", "sale", {}, (), {}, {})
+    table = SyncedTable("sale", "sale", {}, (), {}, {}, {})
     migrate(till, REPORTED["redefined_function"])
     with closing(SqliteBackend(till)) as backend:
         assert backend.is_intact(table)
