@@ -9,6 +9,7 @@ from typing import NamedTuple
 
 from .files import path_versions
 from .files.large.large_format import unpack_file_version
+from .files.root_mode import MODE_SUFFIX
 from .forgotten_deletes import HORIZON_KEY
 from .sql_sync import row_versions
 from .versions import ID_BYTES, ItemVersion, StoredVersions, nearest_ancestors, unpack_version
@@ -89,7 +90,7 @@ def parse_saved(key: bytes, value: bytes) -> SavedVersion | None:
 
 def is_horizon(key: bytes, value: bytes) -> bool:
     """Return whether a key holds a bridge's horizon, or the mode of its directory, which a restore treats alike."""
-    is_own = key.startswith(HORIZON_KEY) or key.endswith(b"/" + HORIZON_KEY) or key == path_versions.MODE_KEY
+    is_own = key.startswith(HORIZON_KEY) or (b"/" + key).endswith((b"/" + HORIZON_KEY, MODE_SUFFIX))
     return is_own and unpack_version(value) is not None
 
 

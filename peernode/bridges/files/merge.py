@@ -45,6 +45,7 @@ from .path_versions import (
     summarized,
     times_of,
 )
+from .root_mode import share_modes
 from .safeguards.missing_files import is_ignore_file
 from .safeguards.old_deletes import DirectoryStore
 from .safeguards.saved_copies import SavedFiles
@@ -204,6 +205,7 @@ class PathMerger:
 
     def _send(self, plan: MergePlan, puts: list[VersionWrite]) -> None:
         refusals: dict[bytes, str] = {}
+        share_modes(self._store.plain, {put.key: put.version for put in puts})
         contexts = self._store.write(puts, refusals)
         self._state_db.update(
             (path, record._replace(context=contexts[path]))

@@ -52,7 +52,7 @@ from .path_versions import (
 )
 from .reload.command import Reloader
 from .report import RecentChanges, local_change_fields, stall_problem
-from .root_mode import sync_root_mode
+from .root_mode import share_modes, sync_root_mode
 from .safeguards.granted_subdirectories import GrantedSubdirectories
 from .safeguards.missing_files import is_ignore_file
 from .safeguards.mount_monitor import RESUME_FILE, VolumeMonitor
@@ -235,6 +235,10 @@ class DirectoryMirror:
         self._remote_changes = dict.fromkeys(self._state_db.records)
         while not changes.is_complete and not bridge.is_stopped:
             self._receive_change(changes, 1)
+        if not bridge.is_read_only:  # version 1.0 stores no modes for receivers of a subdirectory
+            records, stored = self._state_db.records.items(), self._remote_changes
+            current = ((path, record.version) for path, record in records if record.context == stored[path])
+            share_modes(self._store.plain, {path: version for path, version in current if version})
         if self._subdirectory and not self._remote_changes:
             bridge.log(f"the keyspace {bridge.keyspace!r} has nothing in {self._subdirectory}/ yet")
         threading.Thread(target=self._listen, args=(changes,), daemon=True).start()
@@ -391,9 +395,9 @@ class DirectoryMirror:
             self._databases.invalidate(path)
             if not version or version != self._state_db.get(path).context:
                 self._due[path] = now_s
-        if not self._subdirectory:
-            sync_root_mode(self._bridge, self._directory.root, self._state_db, has_arrived=self._has_new_mode)
-            self._has_new_mode = False
+        store, root = self._store.plain, self._directory.root
+        sync_root_mode(self._bridge, store, root, self._state_db, has_arrived=self._has_new_mode)
+        self._has_new_mode = False
         self._recheck(self._large.take_done())
         while changed_paths:
             path = changed_paths.pop()

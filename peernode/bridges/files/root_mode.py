@@ -8,18 +8,30 @@ from operator import and_
 from pathlib import Path
 
 from ..main_loop import Bridge
-from ..version_store import VersionWrite
+from ..version_store import VersionStore, VersionWrite
 from ..versions import ID_BYTES, ItemVersion
 from .disk.read_only import real_mode
-from .large.large_format import file_version_store
 from .path_versions import DIRECTORY, MODE_KEY, PathState, body_of
 from .state_db import StateDb
 
+MODE_SUFFIX = b"/" + MODE_KEY
 USUAL_MODE = 0o755
 """The mode that a directory is taken to have had before, and that is therefore not stored at first."""
 
 
-def sync_root_mode(bridge: Bridge, root: Path, state_db: StateDb, *, has_arrived: bool) -> None:
+def share_modes(store: VersionStore, versions: dict[bytes, ItemVersion]) -> None:
+    """Store the mode of each directory among these paths below it, within the grant for that subdirectory."""
+    new = {path + MODE_SUFFIX: own for path, own in versions.items() if body_of(own).kind == DIRECTORY}
+    puts = []
+    for key, stored in store.read(new).items():
+        if ({body_of(old).mode for old in stored.versions} or {USUAL_MODE}) != {body_of(new[key]).mode}:
+            puts.append(VersionWrite(key, new[key], stored.context))
+    store.write(puts, {})
+
+
+def sync_root_mode(
+    bridge: Bridge, store: VersionStore, root: Path, state_db: StateDb, *, has_arrived: bool
+) -> None:
     """Store a new mode of the directory, or apply one that `has_arrived` if this command has created the directory.
 
     A machine that joins can only narrow the stored mode. Raises OSError and PeernodeError.
@@ -28,7 +40,6 @@ def sync_root_mode(bridge: Bridge, root: Path, state_db: StateDb, *, has_arrived
     is_changed = mode != (USUAL_MODE if known is None else known)
     if not (is_changed or (has_arrived and state_db.meta.get("is_created"))):
         return
-    store = file_version_store(bridge.node, bridge.keyspace)
     stored = store.read([MODE_KEY])[MODE_KEY]
     modes = [body_of(version).mode for version in stored.versions]
     if is_changed and not bridge.is_read_only:

@@ -88,6 +88,7 @@ def test_a_forgotten_delete_needs_no_other_grant(fleet: Fleet, tmp_path: Path) -
     leaf = fleet.leaf("shop1", "read private north/shop1/", private="manual")
     files = dict.fromkeys(("north/shop1/kept", "north/shop1/gone", "south/kept", "south/gone"), b"1")
     server, shop = write(tmp_path / "server", files), tmp_path / "shop"
+    (server / "south").chmod(0o700)  # such a mode has a key too
     fleet.start("hub", "files", server, "-k", "private")
     receive(fleet, "shop1", shop, "north/shop1")
     fleet.wait_for(lambda: sorted(contents(shop)) == ["gone", "kept"])

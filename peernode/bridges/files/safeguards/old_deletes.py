@@ -29,6 +29,7 @@ from ..large.large_format import (
     unpack_file_version,
 )
 from ..path_versions import ABSENT, DIRECTORY, PathRecord, PathState, body_of, is_valid_body, parents_of
+from ..root_mode import MODE_SUFFIX
 from ..state_db import StateDb
 
 MAYBE_RECREATED = (
@@ -60,8 +61,8 @@ class DirectoryStore(VersionStore):
         self._name = name
         self._state_db = state_db
         self._is_read_only = is_read_only
-        plain = file_version_store(node, keyspace, prefix)
-        self.forgotten = ForgottenDeletes(node, keyspace, plain, PathState())
+        self.plain = file_version_store(node, keyspace, prefix)
+        self.forgotten = ForgottenDeletes(node, keyspace, self.plain, PathState())
         self._horizons = VersionStore(node, keyspace, lambda body: body is None)
         self._selected: list[bytes] = []
         self.next_s = 0.0
@@ -135,7 +136,7 @@ class DirectoryStore(VersionStore):
     def _update_subdirectory_horizons(self, deletes: dict[bytes, KnownVersion]) -> None:
         """Advance the time of the newest forgotten delete (the horizon) in each subdirectory above these deletes.
 
-        The horizons of the deleted paths themselves are removed.
+        The horizons and modes of the deleted paths themselves are removed.
         """
         times_ms: dict[bytes, int] = {}
         granted = self._granted_subdirectories()
@@ -145,12 +146,13 @@ class DirectoryStore(VersionStore):
                 if parent in granted or self._state_db.get(parent).local.kind == DIRECTORY:
                     times_ms[parent] = max(times_ms.get(parent, 0), known.stored_ms)
         keys = {path + b"/" + HORIZON_KEY: path for path in (*times_ms, *removed)}
+        keys |= {path + MODE_SUFFIX: path for path in removed}
         contexts = self._horizons.write(
             VersionWrite(
                 key, new_horizon(max(horizon_ms_of(stored), times_ms.get(keys[key], 0))), stored.context
             )
             for key, stored in self._horizons.read(keys).items()
-            if stored.versions or keys[key] in times_ms
+            if stored.context or keys[key] in times_ms
         )
         decide = local_decision(self._node.info())
         for key, context in contexts.items():
