@@ -99,9 +99,12 @@ class ExpectedBridges:
         The reason is "" if the command's connection was lost.
         """
         self._is_saved = True
+        self.directories: list[str] = []
+        """The last keyspaces for which `files` has started here. Dismissing a command does not remove one."""
         with suppress(OSError, msgspec.DecodeError):
             saved = data_dir.expected_bridges()
             self._expected = dict(msgspec.json.decode(saved, type=list[tuple[BridgeIdentity, Expectation]]))
+            self.directories = msgspec.json.decode(data_dir.directories(), type=list[str])
         self._not_back = set(self._expected)
 
     def why_stopped(self, bridge: BridgeIdentity) -> str:
@@ -160,6 +163,9 @@ class ExpectedBridges:
         self._not_back.discard(bridge)
         if before is None and has_started and bridge.kind != "reply":  # `reply` has no phase of starting
             self._note_reconnection(bridge)
+        if has_started and bridge.kind == "files" and bridge.keyspace not in self.directories:
+            self.directories = [bridge.keyspace, *self.directories][:EXPECTED_BRIDGES_MAX]
+            self._is_saved = False
         is_known = self.has_ever_started(bridge)
         # Keeping the reason until the bridge works saves a crash loop two writes to the disk in each round.
         why = (
@@ -257,6 +263,7 @@ class ExpectedBridges:
         if not self._is_saved:
             with suppress(OSError):  # on a full disk, the next call of any bridge tries again
                 self._data_dir.save_expected_bridges(msgspec.json.encode([*self._expected.items()]))
+                self._data_dir.save_directories(msgspec.json.encode(self.directories))
                 self._is_saved = True
 
 

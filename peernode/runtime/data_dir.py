@@ -12,6 +12,7 @@
     uplink/         only on a leaf: its key and certificate for the last ticket, and revocations
     losses          incidents of data loss, until an operator acknowledges them
     own-bridges     the `files`, `sql` and `reply` commands that this node expects to be running
+    directories     the keyspaces for which `files` has run on this node
     lost-commits    the files in which failover writers have saved commits, until an operator acknowledges them
     told-addresses  the addresses that this node has given to its leaves, with their times
     leases          since when each held lock is known (features/locks/lease_file.py)
@@ -272,6 +273,13 @@ class DataDir:
 
     def save_expected_bridges(self, content: bytes) -> None:
         self._write("own-bridges", content)
+
+    def directories(self) -> bytes:
+        """Return the stored list of the keyspaces for which `files` has run. Raises `OSError`."""
+        return (self.path / "directories").read_bytes()
+
+    def save_directories(self, content: bytes) -> None:
+        self._write("directories", content)
 
     def lost_commits(self) -> bytes:
         """Return the stored list of the files in which failover writers have saved commits. Raises `OSError`."""

@@ -118,7 +118,7 @@ def leaf_views(api: Api, leaves: Iterable[KnownLeaf]) -> list[Leaf]:
     """
     state, reports = SITES.get(api), list(bridge_reports(api))
     sites = _sites(api, leaves, _totals_on_members(reachable_reports(api)))
-    note_missing_services(api, sites, reports)
+    note_missing_services(api, sites)
     missing = assign_copies(api, sites, expected_copies(api, reports))
     views = [*(site.view for site in sites), *map(_blank_view, missing)]
     connected = [site.view for site in sites if site.leaf.is_connected]

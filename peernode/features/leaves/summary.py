@@ -67,6 +67,7 @@ class Summary(msgspec.Struct, frozen=True, array_like=True):
     """A leaf's status report, which members do not verify. `is_cut` means that a list in it was truncated.
 
     `topics` are the topics of the leaf's running `reply` commands that are meant for the members' requests.
+    `directories` are the keyspaces for which the leaf has ever run `files`.
     """
 
     name: str
@@ -77,6 +78,7 @@ class Summary(msgspec.Struct, frozen=True, array_like=True):
     bridges: list[BridgeSummary]
     is_cut: bool = False
     topics: list[str] = []
+    directories: list[str] = []
 
     @property
     def selection(self) -> object:
@@ -154,7 +156,8 @@ def summarize(api: Api, findings: list[NodeFinding]) -> Summary:
         }
     )
     config, tags = api.node.config, dict(api.node.record.tags)
-    return Summary(config.name, config.software, not findings, tags, problems, bridges, topics=topics)
+    names = EXPECTED_BRIDGES.get(api).directories[:ITEMS_MAX]
+    return Summary(config.name, config.software, not findings, tags, problems, bridges, False, topics, names)
 
 
 def _bridge_summaries(api: Api, troubled: set[str]) -> Iterator[BridgeSummary]:
@@ -197,21 +200,15 @@ def encode_summary(summary: Summary) -> bytes:
     problems = [*summary.problems]
     bridges = [*summary.bridges]
     topics = [*summary.topics]
-    lists: tuple[list[Any], ...] = tags, problems, bridges, topics
+    header, directories = (summary.name, summary.version, summary.is_healthy), [*summary.directories]
+    lists: tuple[list[Any], ...] = tags, problems, bridges, topics, directories
     while True:
         encoded = msgspec.msgpack.encode(summary)
         if len(encoded) <= SUMMARY_BYTES_MAX:
             return encoded
         longest = max(lists, key=lambda items: len(msgspec.msgpack.encode(items)))
         del longest[min(len(longest) - 1, ITEMS_MAX) :]
-        summary = msgspec.structs.replace(
-            summary,
-            tags=dict(tags),
-            problems=problems,
-            bridges=bridges,
-            is_cut=True,
-            topics=topics,
-        )
+        summary = Summary(*header, dict(tags), problems, bridges, True, topics, directories)
 
 
 def decode_summary(encoded: bytes) -> Summary | None:

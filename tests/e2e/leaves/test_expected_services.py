@@ -1,4 +1,4 @@
-"""The grants of a leaf's user say which commands must run at its site, and which on a member."""
+"""Which commands are missed at a leaf's site, and which on a member."""
 
 import signal
 from pathlib import Path
@@ -38,21 +38,46 @@ def await_reports(daemon: Daemon, count: int) -> None:
         wait_until(lambda: len(list(node.scan(keyspace="bridges"))) == count)
 
 
-def test_a_command_that_was_never_installed_is_missed(fleet: Fleet, tmp_path: Path) -> None:
-    """A leaf that has only keys needs none, and a topic needs no responder. One machine of a site is enough."""
-    (tmp_path / "shared").mkdir()
-    hub = fleet.hub
-    fleet.start("hub", "files", tmp_path / "shared", "-k", "shared")
-    await_reports(hub, 1)
-    fleet.leaf("kiosk", "write sales", sales="lww")
-    fleet.leaf("shop", "read shared", prefix=PROMPT)
+def await_problem(hub: Daemon, text: str) -> None:
     with hub.connect() as node:
-        node.call("user.grant", name="shop", level="read", scope="topics", prefix=b"shop")
-    await_problems(hub, kiosk=[], shop=[NO_FILES])
-    fleet.start("shop", "files", tmp_path / "copy", "-k", "shared", "--receive-only")
-    await_problems(hub, kiosk=[], shop=[])
-    start_leaf(fleet.daemons("office"), "--ticket", invite_leaf(hub, "shop"), prefix=PROMPT)
-    await_problems(hub, kiosk=[], shop=[], office=[])
+        wait_until(lambda: any(text in str(row["site_problems"]) for row in node.call("leaf.list")["items"]))
+
+
+def test_a_grant_alone_requires_no_command(fleet: Fleet, tmp_path: Path) -> None:
+    """A leaf may read a directory's keyspace without `files`. Once it has run that, the command is missed.
+
+    One machine of a site is enough.
+    """
+    fleet.start("hub", "files", tmp_path / "shared", "-k", "shared")
+    await_reports(fleet.hub, 1)
+    fleet.leaf("shop", "read shared", "read other", prefix=PROMPT, other="manual")
+    fleet.start("shop", "files", tmp_path / "other", "-k", "other", "--receive-only")
+    with fleet.hub.connect() as node:  # a leaf without a summary would have no problem either
+        wait_until(lambda: any(row["bridges"] for row in node.call("leaf.list")["items"]))
+    await_problems(fleet.hub, shop=[])
+    copy = fleet.start("shop", "files", tmp_path / "copy", "-k", "shared", "--receive-only")
+    copy.wait_for_output("synchronizing")
+    copy.kill()
+    await_problem(fleet.hub, f"files {tmp_path}/copy")
+    fleet.command("shop", "health", "--seen")
+    await_problems(fleet.hub, shop=[NO_FILES])
+    start_leaf(fleet.daemons("office"), "--ticket", invite_leaf(fleet.hub, "shop"), prefix=PROMPT)
+    fleet.start("office", "files", tmp_path / "moved", "-k", "shared", "--receive-only")
+    await_problems(fleet.hub, shop=[], office=[])
+
+
+def test_a_shop_whose_files_never_started_is_reported(fleet: Fleet, tmp_path: Path) -> None:
+    """`join-shop` starts the till's sender last, so the server misses that if the script ends before `files` runs.
+
+    A `files` that fails at its start is named.
+    """
+    fleet.leaf("shop", "write till/shop", prefix=PROMPT, private="manual", **{"till/shop": "lww"})
+    (tmp_path / "tills").mkdir()
+    fleet.start("hub", "sql", "keep", tmp_path / "tills", "-k", "till/*", "--receive-only")
+    await_problem(fleet.hub, "has no sender")
+    words = ("files", tmp_path / "copy", "-k", "private", "--subdirectory", "shop", "--receive-only")
+    assert "lacks the grant" in fleet.command("shop", *words).stderr
+    await_problem(fleet.hub, f"files {tmp_path}/copy")
 
 
 @pytest.mark.long

@@ -11,6 +11,7 @@ class Node:
 
     def __init__(self) -> None:
         self._saved, self.now_s = b"[]", 0.0
+        self._directories = b"[]"
         self.restart()
 
     def expected_bridges(self) -> bytes:
@@ -18,6 +19,12 @@ class Node:
 
     def save_expected_bridges(self, content: bytes) -> None:
         self._saved = content
+
+    def directories(self) -> bytes:
+        return self._directories
+
+    def save_directories(self, content: bytes) -> None:
+        self._directories = content
 
     def restart(self) -> None:
         self.expected = ExpectedBridges(self, lambda: self.now_s)

@@ -81,7 +81,7 @@ def test_a_large_file_is_no_problem_while_it_advances(monkeypatch: pytest.Monkey
     kind, fields, error, expected = TRANSFERS[name]
     report = {"place": "here", "keyspace": "shared", "total": 1, **fields}
     blobs = SimpleNamespace(progress=lambda: BlobProgress(1, 1, 1, 9, error))
-    commands = SimpleNamespace(running={}, failing=lambda **_: [], stopped=list)
+    commands = SimpleNamespace(running={}, directories=[], failing=lambda **_: [], stopped=list)
     monkeypatch.setattr(health, "blob_service", lambda _: blobs)
     monkeypatch.setattr(summaries, "bridge_reports", lambda _: [(kind, report)])
     monkeypatch.setattr(summaries, "EXPECTED_BRIDGES", SimpleNamespace(get=lambda _: commands))
