@@ -96,8 +96,8 @@ class PollLoop[C: PolledConnection](ABC):
     def end_iteration(self) -> None:  # noqa: B027 - only some loops need it
         """Hook that runs after a poll iteration has served its clients, before the core's input batch ends."""
 
-    def has_buffered_writes(self) -> bool:
-        """Return whether `end_iteration` will submit a batch of writes."""
+    def has_shareable_writes(self) -> bool:
+        """Return whether further writes in this iteration could share a commit or a decision with earlier ones."""
         return False
 
     def is_iteration_over(self) -> bool:
@@ -169,7 +169,7 @@ class PollLoop[C: PolledConnection](ABC):
         with self.api.runtime.batch:
             self.begin_iteration()
             self._serve_ready(ready_fds)
-            if len(ready_fds) > 1 and self.has_buffered_writes():
+            if len(ready_fds) > 1 and self.has_shareable_writes():
                 self._serve_latecomers({fd for fd, _ in ready_fds})
             self.end_iteration()
         self.flush()

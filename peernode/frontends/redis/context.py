@@ -83,3 +83,4 @@ class GroupCommit:
         self.is_done = True
         for connection in self.waiters:
             connection.on_commit_done()
+        self.waiters.clear()

@@ -15,6 +15,7 @@ import trio
 from peernode.protocol.inputs import WaitUntilDurable, WaitUntilWritable
 
 from ...api.api import Api, FeatureState
+from ...features.conditions.key_order import KEY_ORDER
 from ...features.sharding.shard_api import replica_of
 from ...limits import CLIENTS_MAX
 from ...log import Log
@@ -90,8 +91,8 @@ class RedisFrontend(PollLoop[PolledClient]):
         self.context.refresh_view()
         self.context.commit = GroupCommit()
 
-    def has_buffered_writes(self) -> bool:
-        return len(self.state.sets) > 0
+    def has_shareable_writes(self) -> bool:
+        return len(self.state.sets) > 0 or bool(KEY_ORDER.get(self.api).undecided)
 
     def end_iteration(self) -> None:
         self.state.sets.submit()

@@ -75,7 +75,7 @@ class SocketServer(PollLoop[SocketConnection]):
         if self._restore is not None:
             tasks.start_soon(self.maintain_socket_file, self._restore)
 
-    def has_buffered_writes(self) -> bool:
+    def has_shareable_writes(self) -> bool:
         return len(self.registry.puts) > 0
 
     def end_iteration(self) -> None:

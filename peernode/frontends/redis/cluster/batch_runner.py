@@ -134,6 +134,7 @@ class BatchRunner:
             if self._has_more_calls and self._loop.is_iteration_over():
                 return False
         self._is_finished = True
+        del self._dispatcher, self._find_database  # these cycles would be left to the garbage collector
         self.on_commit_done()
         return True
 
