@@ -113,11 +113,12 @@ def incremented_after_a_restore() -> None:
 @caught_by(incremented_after_a_restore, "K1")
 def restart_reuses_counter_row(patch):
     """A node keeps its counter row across restarts. After a restore, it publishes an old sum as the newest."""
-    after_init(
-        patch,
-        Node,
-        lambda node: setattr(node.components.counters._sums, "_writer_id", node.queries.node_id[:8]),
-    )
+
+    def keep_writer_id(node):
+        sums, node_id = node.components.counters._sums, node.queries.node_id
+        sums._writer_id, sums._run_tag = node_id[:8], node_id[: len(sums._run_tag)]
+
+    after_init(patch, Node, keep_writer_id)
 
 
 @pytest.mark.long

@@ -56,6 +56,7 @@ def refreshed_after_unseen_delete() -> None:
     cluster.delete_and_purge(a, KEY)
     cluster.touch(c)
     cluster.heal()
+    cluster.advance(30)  # lets the nodes compare their digests
     expect(cluster.visible_values(), ABSENT)
 
 
