@@ -63,6 +63,10 @@ def test_a_directory_is_up_to_date_only_while_its_bridges_confirm_it(daemons: Da
         second.kill()
         await_states("up to date")
         assert "bridges.files" not in browser("page.innerText('#events')")
+        browser("page.route('**/overview/clients*', (route) => route.abort()).then(() => null)")
+        await_states("unconfirmed")
+        browser("page.unroute('**/overview/clients*')")
+        await_states("up to date")
         web.daemon.kill()
         await_states("unconfirmed")
         assert browser("errors") == []

@@ -117,13 +117,19 @@ function searchLeaves() {
 }
 
 const pollClients = throttled(SLOW_POLL_MS, async () => {
-  const result = await read("v1/overview/clients"), failed = { items: [], error: result.detail };
-  clients = result.detail ? Object.fromEntries(Object.entries(clients).map(([name, it]) => [name, it?.items ? failed : it])) : result;
+  const result = await read("v1/overview/clients");
+  clients = result.detail ? afterFailure(result.detail) : result;
   session.keyspaces = result.keyspaces ?? session.keyspaces;
   addBridgeKeyspaces((result.bridges?.items ?? []).map((it) => it.keyspace));
   showKeyCount();
   showClients(clients, others.reports, leaves);
 });
+
+// The bridges stay listed, as unconfirmed, just as when another request is the first to find the daemon gone.
+function afterFailure(error) {
+  const failed = (name, list) => (list?.items ? { items: name === "bridges" ? list.items : [], error } : list);
+  return Object.fromEntries(Object.entries(withoutVerdicts(clients)).map(([name, list]) => [name, failed(name, list)]));
+}
 
 function dropVerdicts() {
   others = NO_REPORTS;
