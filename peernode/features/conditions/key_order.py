@@ -4,7 +4,7 @@ A plain write in between would be concurrent with the decision, and one of the t
 `APPEND` would restore the TTL that an `EXPIRE` has just changed. The clients of one node must not notice that.
 """
 
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Sequence
 from typing import NamedTuple
 
 from ...api.api import FeatureState
@@ -13,6 +13,8 @@ Resume = Callable[[], None]
 
 ANY_KEY = b""
 """Stands for the keys of a write such as FLUSHDB, and is therefore among those of every conditional write."""
+UNDECLARED_KEYS = b"\0undeclared"
+"""Stands for the keys that a script computes, and is therefore among those of every plain write."""
 
 
 class Waiting(NamedTuple):
@@ -50,18 +52,24 @@ class KeyOrder:
             for resume in (*waiting.plain, *waiting.conditional):
                 resume()
 
-    def try_hold(self, keys: Iterable[bytes], resume: Resume, *, is_conditional: bool) -> bool:
+    def try_hold(self, keys: Sequence[bytes], resume: Resume, *, is_conditional: bool) -> bool:
         """Return whether a write must wait. If so, `resume` is called when it should ask again."""
-        busy, keys = (self._waiting, (ANY_KEY, *keys)) if is_conditional else (self.undecided, keys)
-        if (key := next(filter(busy.__contains__, keys), None)) is None:
+        if (key := self.awaited_key(keys) if is_conditional else self.undecided_key(keys)) is None:
             return False
         waiting = self._waiting.setdefault(key, Waiting({}, {}))
         (waiting.conditional if is_conditional else waiting.plain)[resume] = None
         return True
 
-    def is_awaited(self, keys: Iterable[bytes]) -> bool:
-        """Return whether a plain write waits for one of the keys."""
-        return bool(self._waiting) and not self._waiting.keys().isdisjoint((ANY_KEY, *keys))
+    def undecided_key(self, keys: Sequence[bytes]) -> bytes | None:
+        """Return a key that a plain write of `keys` would have to wait for."""
+        return next(filter(self.undecided.__contains__, (UNDECLARED_KEYS, *keys)), None)
+
+    def awaited_key(self, keys: Sequence[bytes]) -> bytes | None:
+        """Return a key that a plain write waits for, and that a conditional write of `keys` would keep from it."""
+        if not self._waiting:
+            return None
+        shared = self._waiting if UNDECLARED_KEYS in keys else (ANY_KEY, UNDECLARED_KEYS, *keys)
+        return next(filter(self._waiting.__contains__, shared), None)
 
 
 KEY_ORDER = FeatureState(lambda _: KeyOrder())

@@ -7,6 +7,7 @@ from typing import Protocol
 
 from peernode.protocol.kv.write_validation import DISK_FULL
 
+from ...features.conditions.key_order import KEY_ORDER, KeyOrder
 from ...features.sharding.shard_store import ShardStore
 from .access.login import audit_missing_login, refuse_http_client
 from .access.needs import authorize
@@ -59,8 +60,6 @@ class DatabaseRouter(Protocol):
 class ConditionRouter(Protocol):
     """Decides where a client's conditional requests run. Implemented by `DeciderClient`."""
 
-    undecided_keys: dict[bytes, int]
-
     def hold(self, command: Command, arguments: list[bytes]) -> DeferredReply | None: ...
     def run(
         self,
@@ -81,7 +80,7 @@ class CommandDispatcher:
         decider: ConditionRouter | None = None,
     ) -> None:
         self._decider, self._election = decider, session.context.api.node.conditions.election
-        self._undecided_keys = decider.undecided_keys if decider else {}
+        self._order = KEY_ORDER.get(session.context.api) if decider else KeyOrder()
         self._session = session
         self._commands = session.commands
         self._router = router
@@ -121,7 +120,7 @@ class CommandDispatcher:
             return refusal
         if (session.login or session.is_on_leaf) and (refusal := self._refusal(command, arguments)):
             return refusal
-        if self._undecided_keys and (held := self._hold(command, arguments)):
+        if self._order.undecided and (held := self._hold(command, arguments)):
             return held
         if command.as_write is not None and self._buffer_write(command, arguments):
             return OK
@@ -315,7 +314,7 @@ class CommandDispatcher:
             session.login is not None
             or self._needs_single_requests()
             or (self._needs_routing and not self._router.is_unsharded())
-            or (self._undecided_keys and not self._undecided_keys.keys().isdisjoint(keys))
+            or (self._order.undecided and self._order.undecided_key(keys) is not None)
         ):
             return False
         try:

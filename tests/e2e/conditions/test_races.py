@@ -18,6 +18,7 @@ LIMITER = (
     "local n = tonumber(redis.call('GET', KEYS[1]) or 0) "
     "if n < 1 then redis.call('SET', KEYS[1], n + 1) return 1 end return 0"
 )
+APPENDER = "redis.call('APPEND',ARGV[1],0)"
 
 
 def on_each(nodes, work):
@@ -180,8 +181,22 @@ def test_every_writing_command_is_classified():
         ("SET KEY 1", "APPEND KEY 0", "put", "GETRANGE KEY 0 0", b"$1\r\n1\r\n"),
         ("SET KEY 1", "APPEND KEY 0", "FLUSHDB", "GETRANGE KEY 0 0", b"$1\r\n1\r\n"),
         ("SET KEY 1", "APPEND KEY 0", "delete_prefix", "GETRANGE KEY 0 0", b"$1\r\n1\r\n"),
+        ("SET KEY 1", f"EVAL {APPENDER} 0 KEY", "SET KEY 2", "GETRANGE KEY 0 0", b"$1\r\n1\r\n"),
+        ("SET KEY 1", f"EVAL {APPENDER} 1 other KEY", "put", "GETRANGE KEY 0 0", b"$1\r\n1\r\n"),
+        ("SET KEY 1", f"MULTI;EVAL {APPENDER} 0 KEY;EXEC", "EXPIRE KEY 600", "TTL KEY", b":-1\r\n"),
     ],
-    ids=["expire", "hexpire", "set", "del", "put", "flushdb", "delete-prefix"],
+    ids=[
+        "expire",
+        "hexpire",
+        "set",
+        "del",
+        "put",
+        "flushdb",
+        "delete-prefix",
+        "undeclared",
+        "undeclared-put",
+        "undeclared-multi",
+    ],
 )
 def test_decision_undoes_no_plain_write_of_the_same_node(
     shared, role, setup, repeated, plain, question, lost
@@ -190,10 +205,13 @@ def test_decision_undoes_no_plain_write_of_the_same_node(
     name = shared.roles()[role]
     with shared.redis(name) as first, shared.redis(name) as second, ThreadPoolExecutor(1) as pool:
         for number in range(ROUNDS):
-            key = f"{name}/{plain}/{number}"
+            key = f"{name}/{repeated}/{plain}/{number}"
 
             def ask(redis, request, key=key):
-                return redis(*(key if word == "KEY" else word for word in request.split()))
+                commands = (command.split() for command in request.split(";"))
+                return redis.ask(*([key if word == "KEY" else word for word in words] for words in commands))[
+                    -1
+                ]
 
             def repeat(is_done):
                 while not is_done.is_set():
@@ -211,6 +229,22 @@ def test_decision_undoes_no_plain_write_of_the_same_node(
             is_done.set()
             repeating.result()
             assert ask(second, question) != lost
+
+
+@pytest.mark.parametrize("role", [0, 2], ids=["decider", "other"])
+def test_script_with_an_undeclared_key_takes_effect_once(shared, role):
+    """The first attempt leaves neither a write nor a message, also within a pipeline and behind `pcall`."""
+    name = shared.roles()[role]
+    script = """local id = redis.call('INCR', KEYS[1]) redis.call('PUBLISH', KEYS[1], id)
+        pcall(redis.pcall, 'SET', KEYS[1] .. id, 'job') return id"""
+    key = f"ids/{name}/"
+    add = ["EVAL", script, 1, key]
+    with shared.redis(name) as subscriber, shared.redis(name) as redis:
+        subscriber("SUBSCRIBE", key)
+        assert redis.ask(["INCR", key], add, add, ["INCR", key]) == [b":%d\r\n" % it for it in (1, 2, 3, 4)]
+        assert redis(*add) == b":5\r\n"
+        assert redis("EXISTS", *(f"{key}{number}" for number in range(1, 7))) == b":3\r\n"
+        assert [subscriber.answer().split()[-1] for _ in range(3)] == [b"2", b"3", b"5"]
 
 
 @pytest.mark.parametrize("role", [0, 2], ids=["decider", "other"])

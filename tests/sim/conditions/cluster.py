@@ -1,7 +1,7 @@
 """Simulated daemons, the clients of their conditions, and the checks of README.md."""
 
 from collections import Counter
-from functools import wraps
+from functools import partial, wraps
 from itertools import count
 from pathlib import Path
 from tempfile import TemporaryDirectory
@@ -14,7 +14,7 @@ from peernode.api.subscriptions import NotificationSink
 from peernode.daemon import serve
 from peernode.features.conditions import service
 from peernode.features.sharding.services import ServiceCall
-from peernode.frontends.dispatch import METHODS
+from peernode.frontends.dispatch import METHODS, invoke, is_held
 from peernode.frontends.params import parse_params
 from peernode.frontends.redis import replica_services
 from peernode.frontends.redis.cluster.messages import Call, CommandBatch, DecidedBatch
@@ -117,10 +117,11 @@ class Cluster:
     async def call(self, host, method, **params):
         """Return the result or the error of an RPC method."""
         send, receive = trio.open_memory_channel(1)
-        handler, sinks = METHODS[method], [NotificationSink(noop)]
+        checked, sink = parse_params(METHODS[method].params, params), NotificationSink(noop)
         HOST.set(host.ip)
-        arguments = self.apis[host.runtime], parse_params(handler.params, params), send.send_nowait
-        handler.call(*arguments, *(sinks if handler.takes_sink else []))
+        request = self.apis[host.runtime], method, METHODS[method], checked, send.send_nowait, sink
+        if not is_held(*request):
+            invoke(*request)
         with trio.move_on_after(PATIENCE_S):
             outcome = await receive.receive()
             return outcome() if callable(outcome) else outcome
@@ -153,7 +154,7 @@ class Cluster:
         """Have the decider run Redis calls, each a list of commands. Return their replies, or the error."""
         send, receive = trio.open_memory_channel(1)
         encoded = [Call([[str(word).encode() for word in command] for command in call]) for call in calls]
-        batch = DecidedBatch(CommandBatch(2, encoded, 0, None), {}, list(watched))
+        batch = DecidedBatch(CommandBatch(2, encoded, 0, None), {}, list(watched), holds_all_keys=True)
         HOST.set(host.ip)
         service.decide(
             self.apis[host.runtime],
@@ -228,6 +229,30 @@ class Cluster:
         elif host.runtime is run and host.is_up:
             item = await self.call(host, "kv.get", **key)
             assert isinstance(item, RequestError) or item["value"] == b"2", "C3: a read has missed a decision"
+
+    async def overwrite(self, host, delay_s):
+        """Write a key plainly while a condition on its version is in flight. The plain value must stay."""
+        key = {"key": b"own/%d" % next(self._values), "keyspace": self.keyspace}
+        run, outcomes = host.runtime, []
+
+        async def put(**params):
+            outcomes.append(await self.call(host, "kv.put", **key, **params))
+
+        await put(value=b"1")
+        if isinstance(outcomes[0], RequestError):
+            return
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(partial(put, value=b"2", if_version=outcomes[0]["version"]))
+            await trio.sleep(delay_s)
+            if host.runtime is not run or not host.is_up:
+                return
+            await put(value=b"3")
+        is_settled = all(not isinstance(it, RequestError) or it.code == "conflict" for it in outcomes)
+        if is_settled and host.runtime is run and host.is_up:
+            item = await self.call(host, "kv.get", **key)
+            assert isinstance(item, RequestError) or item["value"] == b"3", (
+                "C6: a decision has undone a write"
+            )
 
     async def judge(self):
         """End all faults, wait until the members agree, and check the history together with their values."""

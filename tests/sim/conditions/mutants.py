@@ -4,6 +4,7 @@ from contextlib import contextmanager
 
 from msgspec.structs import replace
 
+from peernode.features.conditions.key_order import KeyOrder
 from peernode.protocol.collections.ttl import TtlWriter
 from peernode.protocol.collections.writer import CollectionWriter
 from peernode.protocol.core.rows import Entry
@@ -271,6 +272,12 @@ def waits_for_no_writes(patch):
 def responds_before_the_writes(patch):
     """A response does not wait until its node has the decider's writes."""
     during(patch, ConditionRouter, "_release_answered", Vectors, "are_durable", lambda *_: True)
+
+
+@caught_by(proposals.plain_write_meets_a_decision_of_its_node, "C6")
+def holds_no_plain_write(patch):
+    """A plain write does not wait for its node's conditional writes of the key."""
+    patch.setattr(KeyOrder, "undecided_key", lambda *_: None)
 
 
 @caught_by(scripts.successor_lacks_the_last_decision, "C1")

@@ -128,3 +128,11 @@ async def time_steps_during_a_proposal(cluster):
     await trio.sleep(3)
     items = (await cluster.call(decider, "kv.mget", keys=acknowledged))["items"]
     assert items and not any("missing" in item for item in items), "C1: a lock has ended early"
+
+
+@script
+async def plain_write_meets_a_decision_of_its_node(cluster):
+    """The plain write comes at each stage of the decision, on the decider, its backup and another member."""
+    for host in await cluster.start(3):
+        for step in range(20):
+            await cluster.overwrite(host, step / 2000)

@@ -63,8 +63,10 @@ async def request(cluster, random, host, answers):
     kind = random.random()
     if kind < 0.15:
         await cluster.next_number(host)
-    elif kind < 0.25:
+    elif kind < 0.2:
         await cluster.session(host)
+    elif kind < 0.25:
+        await cluster.overwrite(host, (kind - 0.2) / 5)
     elif kind < 0.35:
         await cluster.increment(host, is_decided=kind < 0.3)
     elif kind < 0.6:

@@ -11,6 +11,7 @@ from peernode.protocol.features.sharding.forwarding.write_positions import Write
 from peernode.protocol.inputs import WaitUntilDurable
 
 from ....api.access.forwarding import check_caller
+from ....features.conditions.key_order import ANY_KEY
 from ....features.conditions.service import Unfinished
 from ....features.sharding.shard_store import ShardStore
 from ....limits import REDIS_BATCH_BYTES
@@ -29,6 +30,7 @@ from .messages import Call, CommandBatch, DecidedBatch
 from .shard_commands import FORWARDED_COMMANDS, is_forwardable
 
 UNFINISHED = DeferredReply(lambda _: None)
+UNDECLARED_KEY = "ERR the script writes a key that it has not declared"
 
 
 class AbsentClient:
@@ -104,7 +106,7 @@ class BatchRunner:
         self._written: WritePosition | None = None
         self._is_finished = False
         self._refusal = ""
-        """Why the next call has not run, if this replica may not decide its condition."""
+        """Why the next call has not run, if this node may not decide its condition."""
 
     # PolledClient
 
@@ -234,6 +236,7 @@ class DecidedBatchRunner(BatchRunner):
     ) -> None:
         super().__init__(loop, state, lambda: self._session.database, decided.batch, respond)
         self._conditions, self._watched = state.context.api.node.conditions, decided.watched
+        self._holds_all_keys = decided.holds_all_keys
         self._session.databases = state.databases_with(decided.keyspaces)
         self._session.select(decided.batch.database_number)
 
@@ -253,6 +256,22 @@ class DecidedBatchRunner(BatchRunner):
 
     def route(self, command: Command, arguments: list[bytes]) -> RedisDatabase:
         return self._session.database
+
+    def _execute(self, call: Call) -> bytes | DeferredReply:
+        session, arguments = self._session, call.commands[-1]
+        if self._holds_all_keys or arguments[0].lower() != b"eval":
+            return super()._execute(call)
+        declared = set(session.commands[b"eval"].keys_in(arguments))
+
+        def writes_undeclared_key(command: Command, request: list[bytes]) -> bool:
+            if command.writes and not declared.issuperset(command.keys_in(request) or [ANY_KEY]):
+                self._refusal = UNDECLARED_KEY
+            return bool(self._refusal)
+
+        session.script_guard = writes_undeclared_key, UNDECLARED_KEY
+        reply = super()._execute(call)
+        session.script_guard = None
+        return UNFINISHED if self._refusal else reply
 
     def _watched_by(self, call: Call) -> dict[tuple[RedisDatabase, bytes], bytes]:
         databases = {database.name: database for database in self._session.databases}

@@ -17,7 +17,7 @@ from peernode.protocol.wire.fields import Head
 
 from ....api.access.forwarding import caller_of
 from ....features.conditional_params import mode_of
-from ....features.conditions.key_order import ANY_KEY, KEY_ORDER
+from ....features.conditions.key_order import ANY_KEY, KEY_ORDER, UNDECLARED_KEYS
 from ....features.conditions.service import decide
 from ....features.sharding.services import UNKNOWN_RESULT, ServiceCall
 from ....limits import REDIS_BATCH_BYTES, REDIS_RUN_COMMANDS_MAX
@@ -49,7 +49,8 @@ class DeciderClient:
         self._session, self._connection = session, connection
         self._api, self._conditions = session.context.api, session.context.api.node.conditions
         self._order = KEY_ORDER.get(self._api)
-        self.undecided_keys = self._order.undecided
+        self._undeclared: list[bytes] | None = None
+        """The script that the decider has rolled back, because it wrote a key that this node was not holding."""
         self._undecided: dict[int, list[bytes]] = {}
         """The requests of the last batch that no member has decided, by their `id`."""
         self._refusal = ""
@@ -60,7 +61,7 @@ class DeciderClient:
         if self._session.queue is not None and command.name != "exec":
             return None
         keys = self._keys_written_by(command, arguments)
-        if not keys or (self.undecided_keys.keys().isdisjoint(keys) and not self._order.is_awaited(keys)):
+        if not keys or (self._order.undecided_key(keys) is None and self._order.awaited_key(keys) is None):
             return None
         has_condition = is_conditional(command, arguments) or must_be_decided(
             self._session, command, arguments
@@ -76,8 +77,9 @@ class DeciderClient:
     def _keys_written_by(self, command: Command, arguments: list[bytes]) -> list[bytes]:
         if command.name == "exec":
             return [key for queued in self._session.queue or () for key in self._keys_written_by(*queued)]
-        if command.name in SCRIPT_COMMANDS:
-            return command.keys_in(arguments)
+        if command.name in SCRIPT_COMMANDS:  # within a transaction, it could not be repeated alone
+            is_confined = self._session.queue is None and arguments is not self._undeclared
+            return command.keys_in(arguments) if is_confined else [UNDECLARED_KEYS]
         return (command.keys_in(arguments) or [ANY_KEY]) if command.writes else []
 
     def run(self, command: Command, arguments: list[bytes], execute: Execute) -> bytes | DeferredReply:
@@ -163,7 +165,7 @@ class DeciderClient:
         batch = CommandBatch(
             3 if session.protocol == 3 else 2, calls, session.database_number, caller_of(session.login)
         )
-        params = DecidedBatch(batch, session.frontend.keyspace_overrides, watched)
+        params = DecidedBatch(batch, session.frontend.keyspace_overrides, watched, UNDECLARED_KEYS in written)
         deferred = session.defer_reply()
         on_decided = partial(self._on_decided, requests, finish, deferred, session.replies_to_skip)
         call = ServiceCall("redis.decide", params, command.name != "watch", [])
@@ -199,7 +201,7 @@ class DeciderClient:
             command = session.commands.get(request[0].lower())
             if command is None or (call := self._call_for(command, request)) is None:
                 break
-            if self._order.is_awaited(keys := self._keys_written_by(command, request)):
+            if self._order.awaited_key(keys := self._keys_written_by(command, request)) is not None:
                 break
             calls.append(call)
             size += call.size
@@ -243,12 +245,14 @@ class DeciderClient:
         ):
             self._refusal = refusal_text(outcome) if isinstance(outcome, RequestError) else ""
             self._undecided = {id(request): request for request in requests}
-            session.replies_to_skip = replies_to_skip
         else:
-            read = self._keys_read_by(requests)
-            replies = finish(replies_in(outcome, len(requests)))
+            read, result = self._keys_read_by(requests), result_in(outcome, len(requests))
+            replies = result.replies and finish(result.replies)
+            self._undeclared = requests[len(replies)] if result.refusal else None
             session.decided = written or session.decided
             session.frontend.requests += len(replies) - 1
+        if not replies:
+            session.replies_to_skip = replies_to_skip
         self._put_back(requests[len(replies) :])
         deferred.send(b"".join(replies))
         if replies:
@@ -295,10 +299,12 @@ def refusal_text(refusal: RequestError) -> str:
     return routing_error(refusal) if refusal.code == "unavailable" else str(to_command_error(refusal))
 
 
-def replies_in(outcome: object, count: int) -> list[bytes]:
+def result_in(outcome: object, count: int) -> BatchResult:
     """Return the replies to the leading requests of a batch of `count`. An error is the reply to all of them."""
     if not isinstance(outcome, RequestError):
         with suppress(msgspec.ValidationError):
-            if replies := msgspec.convert(outcome, BatchResult).replies[:count]:
-                return replies
-    return [error(routing_error(outcome if isinstance(outcome, RequestError) else UNKNOWN_RESULT))] * count
+            result = msgspec.convert(outcome, BatchResult)
+            if 0 < len(result.replies) + bool(result.refusal) <= count:
+                return result
+    failure = outcome if isinstance(outcome, RequestError) else UNKNOWN_RESULT
+    return BatchResult([error(routing_error(failure))] * count, None)

@@ -47,11 +47,13 @@ class DecidedBatch(msgspec.Struct, frozen=True, array_like=True):
     """Calls for the decider of conditions, with the `--redis-db` options of the client's node.
 
     `watched` has the keyspace, the key and the version of each key that the first call, a transaction, watches.
+    Unless the client's node `holds_all_keys` (key_order.py), a script that writes an undeclared key ends the batch.
     """
 
     batch: CommandBatch
     keyspaces: dict[int, str]
     watched: list[tuple[str, bytes, bytes]]
+    holds_all_keys: bool
 
 
 class BatchResult(msgspec.Struct, frozen=True, array_like=True):
@@ -60,7 +62,7 @@ class BatchResult(msgspec.Struct, frozen=True, array_like=True):
     replies: list[bytes]
     written: WritePosition | None
     refusal: str = ""
-    """The error for the next call if it is conditional, and this replica may not decide it."""
+    """The error for the next call if it is conditional, and this node may not decide it."""
 
 
 class AckRequest(msgspec.Struct, frozen=True, array_like=True):
