@@ -14,7 +14,9 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
 
-PEERNODE = str(Path(__file__).resolve().parents[2] / "bin" / "peernode")
+INSTALLED = Path(sys.executable).with_name("peernode")
+PEERNODE = str(INSTALLED if INSTALLED.exists() else Path(__file__).resolve().parents[2] / "bin" / "peernode")
+"""The command of this Python's installation, or else that of the checkout."""
 PATIENCE_S = 60.0
 """The deadline of every wait. It only guards against a hang, so a loaded machine must not reach it."""
 ENDINGS = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)

@@ -105,11 +105,13 @@ def test_the_guide_to_testing_works_from_a_wheel(installed: VirtualEnv) -> None:
 
 @pytest.mark.long
 @pytest.mark.timeout(300)
-def test_an_installation_runs_the_demo_and_the_web_recipe(installed: VirtualEnv) -> None:
-    """Outside of the checkout, the demo succeeds, and so do the tests of a copy of the web recipe."""
+def test_an_installation_runs_the_demo_and_the_web_recipes(installed: VirtualEnv) -> None:
+    """Outside of the checkout, the demo succeeds, and so do copies of the FastAPI shop and the Django site."""
     installed("peernode", "demo")
-    shutil.copytree(ROOT / "docs/recipes/webapp", installed.directory / "webapp", symlinks=True)
-    assert "5 passed" in installed("python", "-m", "pytest", "webapp")
+    shutil.copytree(ROOT / "docs/recipes", recipes := installed.directory / "recipes", symlinks=True)
+    assert "5 passed" in installed("python", "-m", "pytest", "recipes/webapp")
+    (installed.packages / "recipes.pth").write_text(f"{recipes}\n")
+    assert "runs once: 10 receipts" in installed("python", "recipes/bookshop/demo.py")
 
 
 def test_an_editable_installation_uses_the_core_of_the_checkout(tmp_path: Path) -> None:
