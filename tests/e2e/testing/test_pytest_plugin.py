@@ -371,12 +371,12 @@ def test_nothing_outlives_pytest(project: Project, ending: signal.Signals) -> No
 
 @pytest.mark.fast
 def test_the_package_imports_no_test_code() -> None:
-    """An application imports neither pytest nor the temporary cluster, and the latter does not need pytest."""
+    """An application imports no framework and no temporary cluster, and the latter does not need pytest."""
     code = """
         import sys, peernode
         peernode.connect_sync(lazy=True)
         assert "peernode.testing" not in sys.modules
         import peernode.testing
-        assert not {"pytest", "trio"} & sys.modules.keys()
+        assert not {"pytest", "trio", "django", "celery"} & sys.modules.keys()
     """
     subprocess.run([sys.executable, "-c", dedent(code)], check=True)
