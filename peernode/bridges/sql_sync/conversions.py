@@ -104,11 +104,14 @@ class TypeHistory:
 
 
 def _converted(backend: Backend, table: SyncedTable, store_key: bytes, columns: set[str]) -> set[str]:
-    """Return the `columns` in which a row has changed unlogged. 2.5 that now reads as 2.50 has not changed."""
+    """Return the `columns` in which a row has changed. 2.5 that now reads as 2.50 has not changed.
+
+    An UPDATE that is not sent yet counts too, because the migration may have both converted and updated each row.
+    """
     record, (_, key) = backend.get_record(store_key), decode_store_key(store_key) or ("", ())
     old, changed = {**(record.row or {}), **record.local_values}, set[str]()
     with suppress(IncompatibleRow):  # a value that the new type rejects has been converted
-        if (current := backend.read(table, key)) and not backend.is_logged(table, key, by_trigger=True):
+        if current := backend.read(table, key):
             changed = columns & differences(current, old).keys() & old.keys()
             if changed and (kept := backend.preview(table, key, {name: old[name] for name in changed})):
                 changed &= differences(kept, current).keys()

@@ -179,7 +179,10 @@ def comparable_tables(backend: Backend) -> tuple[list[SyncedTable], list[str]]:
                 paused.append(error.message)
                 continue
             copied_columns = json.loads(state.get(f"columns/{name}", "[]"))
-            is_retyped = TypeHistory.load(state, name).declared not in ({}, table.declared)
+            types = TypeHistory.load(state, name)
+            if types.awaited and paused:
+                continue  # the bridge has given the reason
+            is_retyped = types.declared not in ({}, table.declared)
             if f"due/{name}" in state or is_retyped or copied_columns != list(table.columns):
                 paused.append(
                     f"{name}: `sql sync` has not finished its first copy of the table, "

@@ -78,6 +78,26 @@ def test_a_conversion_in_both_databases_is_applied_once(bridges, synced, kinds):
         await_equal(database, numbers(a=100, b=700, c=300, d=400))
 
 
+@pytest.mark.parametrize(
+    "migration",
+    [
+        "ALTER TABLE item ALTER n TYPE bigint USING n * 100; UPDATE item SET note = 'cents'",
+        "UPDATE item SET note = 'cents'; ALTER TABLE item ALTER n TYPE bigint USING n * 100",
+        "ALTER TABLE item ALTER n TYPE bigint USING n * 100, ADD unit text; UPDATE item SET unit = 'cents'",
+    ],
+    ids=["update-after", "update-before", "backfill"],
+)
+def test_a_conversion_is_noticed_in_rows_that_were_updated_too(synced, migration):
+    """The migration leaves no row without a line in the change log."""
+    first, second = synced(POSTGRES, POSTGRES)
+    first.script(migration)
+    await_pause(second, numbers(a=1, b=2))
+    assert len(sql("status", second.address, node="n1")[1]) == 1
+    second.script(migration)
+    for database in (second, first):
+        await_equal(database, numbers(a=100, b=200))
+
+
 def test_each_of_several_migrations_is_applied_once(synced):
     """A database stays paused through a migration that converts nothing. A later conversion pauses it again."""
     first, second = synced(POSTGRES, POSTGRES)
