@@ -22,6 +22,7 @@ from ..api.api import Api
 from ..api.data.conflicts import KvConflicts, read_conflicts_page
 from ..api.data.txn import to_client_error
 from ..api.rpc_types import Params, Responder
+from .conditions.key_order import ANY_KEY, must_wait
 
 TOO_MUCH_FOR_HISTORY = RequestError(
     "too_large",
@@ -57,6 +58,8 @@ def delete_prefix(api: Api, params: KvDeletePrefix, respond: Responder[DeletePre
     """Delete the next page of the keys that this node lists under a prefix, including those with damaged rows."""
 
     def delete_page() -> None:
+        if must_wait(api, [ANY_KEY], partial(api.when_durable, delete_page)):
+            return
         queries, name = api.store.queries, params.keyspace
         is_recorded = params.history or name in api.node.retention_rules
         keyspace = queries.resolve(name)

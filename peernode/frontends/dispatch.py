@@ -13,6 +13,7 @@ from ..admin.method_needs import METHOD_NEEDS, needs_of
 from ..api.access.control import ACCESS
 from ..api.api import Api
 from ..api.call_shares import CALL_SHARES, METHODS_WITH_SHARES
+from ..api.data.incr_touch import KvTouch
 from ..api.data.kv import KvPut
 from ..api.data.put_buffer import PutBuffer
 from ..api.rpc_types import Params, Responder
@@ -21,7 +22,8 @@ from ..api.subscriptions import NotificationSink
 from ..features.access.admin_calls import audited, is_administrative
 from ..features.access.user_requests import responder_for, with_private_request_id
 from ..features.conditional_params import ConditionalParams
-from ..features.conditions.methods import must_wait, with_decider
+from ..features.conditions.key_order import KEY_ORDER
+from ..features.conditions.methods import in_turn, with_decider
 from ..features.history.writes import with_history
 from ..features.sharding.methods import with_shards
 from ..features.watch_names import following_name
@@ -65,6 +67,8 @@ def load_method(name: str) -> MethodHandler:
     sharded = None if spec.token_param is None else with_shards(name, function)
     if "history" in params_type.__struct_fields__:
         function, sharded = with_history(function), sharded and with_history(sharded)
+    if issubclass(params_type, ConditionalParams | KvTouch):
+        function, sharded = in_turn(function), sharded and in_turn(sharded)
     handler = function if spec.token_param is None else with_session(function, spec, sharded)
     if name == "kv.watch":
         handler = following_name(handler)
@@ -163,40 +167,9 @@ def call(
         respond = audited(api, name, checked, sink, respond, is_owner=is_owner)
     if api.node.disk.state.refuses_values:
         api.runtime.disk.report()  # space may have been freed since the last periodic check
-    if api.node.conditions.is_used and is_held(api, name, method, checked, respond, sink):
-        return
-    if type(checked) is KvPut and puts.add(checked, respond):
+    if type(checked) is KvPut and is_free(api, checked.key) and puts.add(checked, respond):
         return
     puts.submit()
-    invoke(api, name, method, checked, respond, sink)
-
-
-def is_held(
-    api: Api,
-    name: str,
-    method: MethodHandler,
-    params: Params,
-    respond: Responder[Any],
-    sink: NotificationSink,
-) -> bool:
-    """Return whether a write waits for a conditional one of its key. It is then invoked later."""
-
-    def retry() -> None:
-        if not must_wait(api, params, retry):
-            invoke(api, name, method, params, respond, sink)
-
-    return must_wait(api, params, retry)
-
-
-def invoke(
-    api: Api,
-    name: str,
-    method: MethodHandler,
-    checked: Params,
-    respond: Responder[Any],
-    sink: NotificationSink,
-) -> None:
-    """Run the handler of a request that has passed all checks, through `CALL_SHARES` if the method has shares."""
     if name in METHODS_WITH_SHARES:
         sinks = [sink] if method.takes_sink else []
         CALL_SHARES.get(api).call(name, sink, lambda send: method.call(api, checked, send, *sinks), respond)
@@ -204,6 +177,11 @@ def invoke(
         method.call(api, checked, respond, sink)
     else:
         method.call(api, checked, respond)
+
+
+def is_free(api: Api, key: bytes) -> bool:
+    """Return whether a plain write of a key need not wait for a conditional one."""
+    return not api.node.conditions.is_used or KEY_ORDER.get(api).undecided_key([key]) is None
 
 
 def check_method(api: Api, name: str, sink: NotificationSink) -> RequestError | None:

@@ -14,9 +14,11 @@ import trio
 
 from peernode.protocol.core.blob_format import BlobRef
 from peernode.protocol.errors import RequestError
+from peernode.protocol.features.history import keys_written_by
 from peernode.protocol.inputs import ACKS_WAIT_MS, Barrier, Put, PutMany, Transact
 
 from ...api.api import Api, Write
+from ..conditions.key_order import must_wait
 from .keyspaces import keyspace_id
 from .limits import BLOB_WAIT_MS_MAX
 from .service import blob_service
@@ -37,8 +39,11 @@ def write_with_blobs(api: Api, write: Write, named: list[tuple[str, BlobRef]]) -
     # A key with an owner would outlive a connection that ends during the wait.
     may_wait = not isinstance(write, Put) or write.owner is None
 
+    keys = keys_written_by(write) if may_wait and isinstance(write, Put | PutMany) else []
+
     def submit(on_outcome: OnOutcome) -> None:
-        api.dispatch(msgspec.structs.replace(write, ref=on_outcome))
+        if not (keys and must_wait(api, keys, partial(submit, on_outcome))):
+            api.dispatch(msgspec.structs.replace(write, ref=on_outcome))
 
     BlobWrite(api, submit, write.ref, acks, wait_ms if may_wait else None).start(named)
 

@@ -5,9 +5,11 @@ A plain write in between would be concurrent with the decision, and one of the t
 """
 
 from collections.abc import Callable, Iterable, Sequence
+from functools import partial
 from typing import NamedTuple
 
-from ...api.api import FeatureState
+from ...api.api import Api, FeatureState
+from ..sharding.routing import ROUTER
 
 Resume = Callable[[], None]
 
@@ -73,3 +75,14 @@ class KeyOrder:
 
 
 KEY_ORDER = FeatureState(lambda _: KeyOrder())
+
+
+def must_wait(api: Api, keys: Sequence[bytes], retry: Resume, *, is_conditional: bool = False) -> bool:
+    """Return whether an RPC method's write waits for its turn. `retry` is then called later.
+
+    Ask right before the write, because a conditional one can begin during any other wait.
+    """
+    order = KEY_ORDER.get(api)
+    return bool(order.undecided) and order.try_hold(
+        keys, partial(ROUTER.get(api).in_batch, retry), is_conditional=is_conditional
+    )

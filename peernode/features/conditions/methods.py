@@ -1,6 +1,5 @@
 """Gives the RPC methods that can have a condition the form that runs it on the decider."""
 
-from collections.abc import Callable
 from functools import partial
 from typing import Any
 
@@ -18,10 +17,9 @@ from ...api.subscriptions import NotificationSink
 from ...api.writes import blobs_in
 from ..blobs.writes import BlobWrite
 from ..conditional_params import ConditionalParams, is_conditional, mode_of, with_decided
-from ..delete_prefix import KvDeletePrefix
 from ..sharding.routing import ROUTER
 from ..sharding.services import ServiceCall
-from .key_order import ANY_KEY, KEY_ORDER
+from .key_order import must_wait
 from .service import decide
 
 
@@ -65,21 +63,24 @@ def with_decider(name: str, local: MethodFunction) -> MethodFunction:
     return method
 
 
-def must_wait(api: Api, params: object, retry: Callable[[], None]) -> bool:
-    """Return whether a request is a write that waits for its turn (key_order.py). `retry` is then called later."""
-    order = KEY_ORDER.get(api)
-    if not order.undecided or not isinstance(params, ConditionalParams | KvTouch | KvDeletePrefix):
-        return False
-    if isinstance(params, KvPut) and params.lives is not None:
-        return False  # it must not outlive its connection
-    resume = partial(ROUTER.get(api).in_batch, retry)
-    has_condition = isinstance(params, ConditionalParams) and is_conditional(params)
-    return order.try_hold(keys_of(params), resume, is_conditional=has_condition)
+def in_turn(write: MethodFunction) -> MethodFunction:
+    """Return the form of an RPC method that takes turns with this node's conditional writes (key_order.py)."""
+
+    def method(
+        api: Api, params: ConditionalParams | KvTouch, respond: Responder[Any], sink: NotificationSink
+    ) -> None:
+        retry = partial(method, api, params, respond, sink)
+        has_condition = isinstance(params, ConditionalParams) and is_conditional(params)
+        is_ephemeral = (
+            isinstance(params, KvPut) and params.lives is not None
+        )  # it must not outlive its connection
+        if is_ephemeral or not must_wait(api, keys_of(params), retry, is_conditional=has_condition):
+            write(api, params, respond, sink)
+
+    return method
 
 
-def keys_of(params: ConditionalParams | KvTouch | KvDeletePrefix) -> list[bytes]:
-    if isinstance(params, KvDeletePrefix):
-        return [ANY_KEY]
+def keys_of(params: ConditionalParams | KvTouch) -> list[bytes]:
     return [item.key for item in params.items] if isinstance(params, KvMput) else [params.key]
 
 

@@ -221,19 +221,20 @@ class RedisConnection:
         Otherwise return a `DeferredReply`, and continue the command in a later poll iteration.
         """
         deadline_s = self._context.now_s + WORK_SLICE_S
-        while True:
+        is_over = self._is_executing and self._decider is not None and self._decider.holds_slice()
+        while not is_over:
             try:
                 next(work)
             except StopIteration as done:
                 return bytes(done.value)
-            if self._context.now_s >= deadline_s or self._must_commit():
-                if self._is_executing:
-                    self._is_work_silent = bool(self.session.replies_to_skip)
-                    self._work_commit = GroupCommit()
-                self._work = work
-                self._deferred = DeferredReply(self.enqueue)
-                self._schedule_next_slice()
-                return self._deferred
+            is_over = self._context.now_s >= deadline_s or self._must_commit()
+        if self._is_executing:
+            self._is_work_silent = bool(self.session.replies_to_skip)
+            self._work_commit = GroupCommit()
+        self._work = work
+        self._deferred = DeferredReply(self.enqueue)
+        self._schedule_next_slice()
+        return self._deferred
 
     def _must_commit(self) -> bool:
         """Return whether an incremental command must wait for its writes. A small disk takes only small commits."""

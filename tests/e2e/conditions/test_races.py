@@ -2,9 +2,12 @@
 
 import http.client
 import socket
+from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, closing
+from functools import partial
 from threading import Barrier, Event
+from typing import NamedTuple
 
 import pytest
 
@@ -19,6 +22,8 @@ LIMITER = (
     "if n < 1 then redis.call('SET', KEYS[1], n + 1) return 1 end return 0"
 )
 APPENDER = "redis.call('APPEND',ARGV[1],0)"
+DELETE_MATCHING = "for i, name in ipairs(redis.call('KEYS', ARGV[1])) do redis.call('DEL', name); end"
+"""The script of a cache library, which a node runs in slices and without a decision."""
 
 
 def on_each(nodes, work):
@@ -164,71 +169,74 @@ def test_every_writing_command_is_classified():
     assert {command.name for command in COMMANDS.values() if command.writes} - CONDITIONS.keys() == plain
 
 
+class Overlap(NamedTuple):
+    """A plain write, the conditional one that is repeated beside it, and the answer that shows its loss."""
+
+    plain: str | Callable
+    repeated: str = "APPEND KEY 0"
+    question: str = "GETRANGE KEY 0 0"
+    lost: bytes = b"$1\r\n1\r\n"
+    setup: str = "SET KEY 1"
+
+
+def put(node, _, key):
+    node.put(key, "2", keyspace="redis")
+
+
+def delete_prefix(history, node, _, key):
+    node.call("kv.delete_prefix", prefix=key, keyspace="redis", history=history)
+
+
+HAS_NO_TTL = "TTL KEY", b":-1\r\n"
+OVERLAPS = {
+    "expire": Overlap("EXPIRE KEY 600", "APPEND KEY 0", *HAS_NO_TTL),
+    "hexpire": Overlap(
+        "HEXPIRE KEY 600 FIELDS 1 f",
+        "HINCRBY KEY f 1",
+        "HTTL KEY FIELDS 1 f",
+        b"*1\r\n:-1\r\n",
+        "HSET KEY f 1",
+    ),
+    "set": Overlap("SET KEY 2"),
+    "del": Overlap("DEL KEY"),
+    "put": Overlap(put),
+    "flushdb": Overlap("FLUSHDB"),
+    "delete-prefix": Overlap(partial(delete_prefix, False)),
+    "delete-prefix-with-history": Overlap(partial(delete_prefix, True)),
+    "delete-pattern": Overlap(lambda _, redis, key: redis("EVAL", DELETE_MATCHING, 0, f"{key}*")),
+    "undeclared": Overlap("SET KEY 2", f"EVAL {APPENDER} 0 KEY"),
+    "undeclared-put": Overlap(put, f"EVAL {APPENDER} 1 other KEY"),
+    "undeclared-multi": Overlap("EXPIRE KEY 600", f"MULTI;EVAL {APPENDER} 0 KEY;EXEC", *HAS_NO_TTL),
+}
+
+
+def ask(redis, commands, key):
+    """Send the commands between semicolons at once, and return the last reply."""
+    return redis.ask(*(command.replace("KEY", key).split() for command in commands.split(";")))[-1]
+
+
 @pytest.mark.parametrize("role", [0, 2], ids=["decider", "other"])
-@pytest.mark.parametrize(
-    ("setup", "repeated", "plain", "question", "lost"),
-    [
-        ("SET KEY 1", "APPEND KEY 0", "EXPIRE KEY 600", "TTL KEY", b":-1\r\n"),
-        (
-            "HSET KEY f 1",
-            "HINCRBY KEY f 1",
-            "HEXPIRE KEY 600 FIELDS 1 f",
-            "HTTL KEY FIELDS 1 f",
-            b"*1\r\n:-1\r\n",
-        ),
-        ("SET KEY 1", "APPEND KEY 0", "SET KEY 2", "GETRANGE KEY 0 0", b"$1\r\n1\r\n"),
-        ("SET KEY 1", "APPEND KEY 0", "DEL KEY", "GETRANGE KEY 0 0", b"$1\r\n1\r\n"),
-        ("SET KEY 1", "APPEND KEY 0", "put", "GETRANGE KEY 0 0", b"$1\r\n1\r\n"),
-        ("SET KEY 1", "APPEND KEY 0", "FLUSHDB", "GETRANGE KEY 0 0", b"$1\r\n1\r\n"),
-        ("SET KEY 1", "APPEND KEY 0", "delete_prefix", "GETRANGE KEY 0 0", b"$1\r\n1\r\n"),
-        ("SET KEY 1", f"EVAL {APPENDER} 0 KEY", "SET KEY 2", "GETRANGE KEY 0 0", b"$1\r\n1\r\n"),
-        ("SET KEY 1", f"EVAL {APPENDER} 1 other KEY", "put", "GETRANGE KEY 0 0", b"$1\r\n1\r\n"),
-        ("SET KEY 1", f"MULTI;EVAL {APPENDER} 0 KEY;EXEC", "EXPIRE KEY 600", "TTL KEY", b":-1\r\n"),
-    ],
-    ids=[
-        "expire",
-        "hexpire",
-        "set",
-        "del",
-        "put",
-        "flushdb",
-        "delete-prefix",
-        "undeclared",
-        "undeclared-put",
-        "undeclared-multi",
-    ],
-)
-def test_decision_undoes_no_plain_write_of_the_same_node(
-    shared, role, setup, repeated, plain, question, lost
-):
+@pytest.mark.parametrize("case", OVERLAPS)
+def test_decision_undoes_no_plain_write_of_the_same_node(shared, role, case):
     """One client keeps a conditional write in flight, and another client of its node writes the same key."""
-    name = shared.roles()[role]
+    name, (plain, repeated, question, lost, setup) = shared.roles()[role], OVERLAPS[case]
+
+    def repeat(key, is_done):
+        while not is_done.is_set():
+            ask(first, repeated, key)
+
     with shared.redis(name) as first, shared.redis(name) as second, ThreadPoolExecutor(1) as pool:
-        for number in range(ROUNDS):
-            key = f"{name}/{repeated}/{plain}/{number}"
-
-            def ask(redis, request, key=key):
-                commands = (command.split() for command in request.split(";"))
-                return redis.ask(*([key if word == "KEY" else word for word in words] for words in commands))[
-                    -1
-                ]
-
-            def repeat(is_done):
-                while not is_done.is_set():
-                    ask(first, repeated)
-
-            ask(second, setup)
-            repeating = pool.submit(repeat, is_done := Event())
-            ask(second, repeated)
-            if plain == "put":
-                shared.client(name).put(key, "2", keyspace="redis")
-            elif plain == "delete_prefix":
-                shared.client(name).call("kv.delete_prefix", prefix=key, keyspace="redis")
+        for key in (f"{name}/{case}/{number:02}" for number in range(ROUNDS)):
+            ask(second, setup, key)
+            repeating = pool.submit(repeat, key, is_done := Event())
+            ask(second, repeated, key)
+            if callable(plain):
+                plain(shared.client(name), second, key)
             else:
-                ask(second, plain)
+                ask(second, plain, key)
             is_done.set()
             repeating.result()
-            assert ask(second, question) != lost
+            assert ask(second, question, key) != lost
 
 
 @pytest.mark.parametrize("role", [0, 2], ids=["decider", "other"])

@@ -14,7 +14,7 @@ from peernode.api.subscriptions import NotificationSink
 from peernode.daemon import serve
 from peernode.features.conditions import service
 from peernode.features.sharding.services import ServiceCall
-from peernode.frontends.dispatch import METHODS, invoke, is_held
+from peernode.frontends.dispatch import METHODS
 from peernode.frontends.params import parse_params
 from peernode.frontends.redis import replica_services
 from peernode.frontends.redis.cluster.messages import Call, CommandBatch, DecidedBatch
@@ -117,11 +117,10 @@ class Cluster:
     async def call(self, host, method, **params):
         """Return the result or the error of an RPC method."""
         send, receive = trio.open_memory_channel(1)
-        checked, sink = parse_params(METHODS[method].params, params), NotificationSink(noop)
+        handler, sinks = METHODS[method], [NotificationSink(noop)]
         HOST.set(host.ip)
-        request = self.apis[host.runtime], method, METHODS[method], checked, send.send_nowait, sink
-        if not is_held(*request):
-            invoke(*request)
+        arguments = self.apis[host.runtime], parse_params(handler.params, params), send.send_nowait
+        handler.call(*arguments, *(sinks if handler.takes_sink else []))
         with trio.move_on_after(PATIENCE_S):
             outcome = await receive.receive()
             return outcome() if callable(outcome) else outcome

@@ -36,6 +36,8 @@ from .shard_commands import needs_connection
 
 Execute = Callable[[Command, list[bytes]], bytes | DeferredReply]
 
+BULK_DELETES = ("flushdb", "flushall", *SCRIPT_COMMANDS)
+"""The commands that can delete keys which they do not name, in slices. No other script is incremental."""
 STRICTEST_FIRST = list(ConditionMode)
 STRICTER_DATABASE = (
     "ERR a script cannot SELECT a database with stricter --conditions; select it before the script"
@@ -71,8 +73,8 @@ class DeciderClient:
 
     def holds_slice(self) -> bool:
         """Return whether the next slice of the client's incremental command waits in the same way."""
-        is_flush = self._session.last_command in ("flushdb", "flushall")
-        return is_flush and self._order.try_hold([ANY_KEY], self._connection.wake, is_conditional=False)
+        deletes = self._session.last_command in BULK_DELETES
+        return deletes and self._order.try_hold([ANY_KEY], self._connection.wake, is_conditional=False)
 
     def _keys_written_by(self, command: Command, arguments: list[bytes]) -> list[bytes]:
         if command.name == "exec":
