@@ -22,7 +22,7 @@ from ..api.api import Api
 from ..api.data.conflicts import KvConflicts, read_conflicts_page
 from ..api.data.txn import to_client_error
 from ..api.rpc_types import Params, Responder
-from .conditions.key_order import ANY_KEY, must_wait
+from .key_order import ANY_KEY, must_wait
 
 TOO_MUCH_FOR_HISTORY = RequestError(
     "too_large",

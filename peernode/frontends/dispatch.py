@@ -22,9 +22,9 @@ from ..api.subscriptions import NotificationSink
 from ..features.access.admin_calls import audited, is_administrative
 from ..features.access.user_requests import responder_for, with_private_request_id
 from ..features.conditional_params import ConditionalParams
-from ..features.conditions.key_order import KEY_ORDER
 from ..features.conditions.methods import in_turn, with_decider
 from ..features.history.writes import with_history
+from ..features.key_order import KEY_ORDER
 from ..features.sharding.methods import with_shards
 from ..features.watch_names import following_name
 from ..limits import ECHOED_CHARS_MAX, MESSAGE_BYTES_MAX, UNNORMALIZED_CHARS_MAX

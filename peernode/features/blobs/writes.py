@@ -18,7 +18,7 @@ from peernode.protocol.features.history import keys_written_by
 from peernode.protocol.inputs import ACKS_WAIT_MS, Barrier, Put, PutMany, Transact
 
 from ...api.api import Api, Write
-from ..conditions.key_order import must_wait
+from ..key_order import must_wait
 from .keyspaces import keyspace_id
 from .limits import BLOB_WAIT_MS_MAX
 from .service import blob_service

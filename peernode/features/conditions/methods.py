@@ -17,9 +17,9 @@ from ...api.subscriptions import NotificationSink
 from ...api.writes import blobs_in
 from ..blobs.writes import BlobWrite
 from ..conditional_params import ConditionalParams, is_conditional, mode_of, with_decided
+from ..key_order import must_wait
 from ..sharding.routing import ROUTER
 from ..sharding.services import ServiceCall
-from .key_order import must_wait
 from .service import decide
 
 

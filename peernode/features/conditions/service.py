@@ -24,9 +24,9 @@ from peernode.protocol.wire.fields import Head
 
 from ...api.api import Api
 from ...limits import CLIENTS_BATCH_S
+from ..key_order import KEY_ORDER
 from ..sharding.routing import ROUTER, UNENCODABLE, run_service
 from ..sharding.services import ServiceCall, decode_call, decode_result, encode_result
-from .key_order import KEY_ORDER
 
 OnDecided = Callable[[object, Head | None], None]
 """Receives the result of a service, its error, or `DecideHere`, and the decider's last write if it has answered."""

@@ -7,7 +7,7 @@ from typing import Protocol
 
 from peernode.protocol.kv.write_validation import DISK_FULL
 
-from ...features.conditions.key_order import KEY_ORDER, KeyOrder
+from ...features.key_order import KEY_ORDER, KeyOrder
 from ...features.sharding.shard_store import ShardStore
 from .access.login import audit_missing_login, refuse_http_client
 from .access.needs import authorize

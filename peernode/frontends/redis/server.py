@@ -15,7 +15,7 @@ import trio
 from peernode.protocol.inputs import WaitUntilDurable, WaitUntilWritable
 
 from ...api.api import Api, FeatureState
-from ...features.conditions.key_order import KEY_ORDER
+from ...features.key_order import KEY_ORDER
 from ...features.sharding.shard_api import replica_of
 from ...limits import CLIENTS_MAX
 from ...log import Log

@@ -4,7 +4,7 @@ from contextlib import contextmanager
 
 from msgspec.structs import replace
 
-from peernode.features.conditions.key_order import KeyOrder
+from peernode.features.key_order import KeyOrder
 from peernode.protocol.collections.ttl import TtlWriter
 from peernode.protocol.collections.writer import CollectionWriter
 from peernode.protocol.core.rows import Entry

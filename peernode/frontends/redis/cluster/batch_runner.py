@@ -11,8 +11,8 @@ from peernode.protocol.features.sharding.forwarding.write_positions import Write
 from peernode.protocol.inputs import WaitUntilDurable
 
 from ....api.access.forwarding import check_caller
-from ....features.conditions.key_order import ANY_KEY
 from ....features.conditions.service import Unfinished
+from ....features.key_order import ANY_KEY
 from ....features.sharding.shard_store import ShardStore
 from ....limits import REDIS_BATCH_BYTES
 from ...poll_loop import PollLoop

@@ -17,8 +17,8 @@ from peernode.protocol.wire.fields import Head
 
 from ....api.access.forwarding import caller_of
 from ....features.conditional_params import mode_of
-from ....features.conditions.key_order import ANY_KEY, KEY_ORDER, UNDECLARED_KEYS
 from ....features.conditions.service import decide
+from ....features.key_order import ANY_KEY, KEY_ORDER, UNDECLARED_KEYS
 from ....features.sharding.services import UNKNOWN_RESULT, ServiceCall
 from ....limits import REDIS_BATCH_BYTES, REDIS_RUN_COMMANDS_MAX
 from ..access.needs import is_allowed

@@ -5,11 +5,9 @@ A plain write in between would be concurrent with the decision, and one of the t
 """
 
 from collections.abc import Callable, Iterable, Sequence
-from functools import partial
 from typing import NamedTuple
 
-from ...api.api import Api, FeatureState
-from ..sharding.routing import ROUTER
+from ..api.api import Api, FeatureState
 
 Resume = Callable[[], None]
 
@@ -83,6 +81,4 @@ def must_wait(api: Api, keys: Sequence[bytes], retry: Resume, *, is_conditional:
     Ask right before the write, because a conditional one can begin during any other wait.
     """
     order = KEY_ORDER.get(api)
-    return bool(order.undecided) and order.try_hold(
-        keys, partial(ROUTER.get(api).in_batch, retry), is_conditional=is_conditional
-    )
+    return bool(order.undecided) and order.try_hold(keys, retry, is_conditional=is_conditional)
