@@ -170,6 +170,18 @@ def call(
     if type(checked) is KvPut and is_free(api, checked.key) and puts.add(checked, respond):
         return
     puts.submit()
+    invoke(api, name, method, checked, respond, sink)
+
+
+def invoke(
+    api: Api,
+    name: str,
+    method: MethodHandler,
+    checked: Params,
+    respond: Responder[Any],
+    sink: NotificationSink,
+) -> None:
+    """Run the handler of a request that has passed all checks, through `CALL_SHARES` if the method has shares."""
     if name in METHODS_WITH_SHARES:
         sinks = [sink] if method.takes_sink else []
         CALL_SHARES.get(api).call(name, sink, lambda send: method.call(api, checked, send, *sinks), respond)
