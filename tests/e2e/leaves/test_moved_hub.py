@@ -34,7 +34,7 @@ def test_the_port_moves_in_the_manuals_order(daemons: Daemons) -> None:
         assert f"still dial {old}: shop; " in complaint
     await_uplink(start_leaf(shop))
     wait_until(lambda: any(new in it.read_text() for it in shop.directory.glob("uplink/*/members")))
-    assert complaints(hub) == []
+    wait_until(lambda: complaints(hub) == [], what="the hub to note the connection")
     shop.terminate()
     assert restart_hub(new, new) == []
     await_uplink(start_leaf(shop))

@@ -68,8 +68,8 @@ async def only_the_proposal_reaches_the_backup(cluster):
 
 @script
 async def plain_writes_pass_a_proposal(cluster):
-    """They neither wait for a distant backup, nor share a counter's row or a sibling's with the proposal."""
-    decider, *_ = await cluster.start(3)
+    """They neither wait for another node's decision, nor share a counter's row or a sibling's with its proposal."""
+    decider, _, other = await cluster.start(3)
     await cluster.call(decider, "keyspace.create", name="both", policy="manual")
     for is_decided in (True, False):
         await cluster.increment(decider, is_decided=is_decided)
@@ -79,13 +79,19 @@ async def plain_writes_pass_a_proposal(cluster):
     async def beside(request, plain):
         async with trio.open_nursery() as nursery:
             nursery.start_soon(request)
-            await trio.sleep(0.05)
+            await cluster.simulation.until(lambda: cluster.conditions(decider).awaits_backup, "a proposal")
             await plain()
             assert cluster.conditions(decider).awaits_backup, "C4: a plain write has waited for the backup"
 
-    await beside(*(partial(cluster.increment, decider, is_decided=it) for it in (True, False)))
-    put = partial(cluster.call, decider, "kv.put", key=b"k", keyspace="both")
-    await beside(partial(put, value=b"decided", if_version=first["version"]), partial(put, value=b"plain"))
+    await beside(
+        partial(cluster.increment, other, is_decided=True),
+        partial(cluster.increment, decider, is_decided=False),
+    )
+    put = partial(cluster.call, method="kv.put", key=b"k", keyspace="both")
+    await beside(
+        partial(put, other, value=b"decided", if_version=first["version"]),
+        partial(put, decider, value=b"plain"),
+    )
     read = await cluster.call(decider, "kv.get", key=b"k", keyspace="both")
     assert isinstance(read, RequestError) and "2 " in read.message, "C5: one of two concurrent values is lost"
 
