@@ -9,7 +9,8 @@ A fork copies only the calling thread. In the child, locks held by other threads
 never finishes, so each process gets its own locks and background threads.
 
 A program that becomes a daemon also closes all descriptors, and its next files get their numbers. A client's socket
-therefore checks that its number is still its own.
+therefore checks that its number is still its own. Check and use are two system calls, so a thread that is between
+them can still use the number once. A program that forks first has no such thread.
 """
 
 import os

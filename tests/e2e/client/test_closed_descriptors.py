@@ -6,7 +6,7 @@ from ..harness.daemons import Daemons
 from .background_forms import output_of
 
 PROGRAM = """
-import gc, socket
+import ctypes, gc, glob, socket
 mirror, presence = node.follow("config/"), node.register("worker")
 watch, unused = node.watch("other/"), node.watch("other/")
 node.put("config/color", "old")
@@ -15,8 +15,18 @@ if FORKS and os.fork():
 while not (mirror.is_current and mirror):
     time.sleep(0.01)
 
+def are_others_waiting():
+    states = [open(path).read().rpartition(")")[2].split()[0] for path in glob.glob("/proc/self/task/*/stat")]
+    places = {frame.f_code.co_name for frame in sys._current_frames().values()}
+    return len(states) - states.count("S") == 1 and places <= WAITS
+
+# No library can help a thread that is between its check of a descriptor and its system call.
+WAITS = {"are_others_waiting", "_wait", "<lambda>", "get_events", "_work"}
+close_from = ctypes.PyDLL(None).closefrom  # It keeps the GIL.
 sys.setswitchinterval(60)
-os.closerange(3, 200)
+while not are_others_waiting():
+    time.sleep(0.01)
+close_from(3)
 pairs = [socket.socketpair() for _ in range(40)]
 sys.setswitchinterval(0.005)
 ends = [end for pair in pairs for end in pair]
