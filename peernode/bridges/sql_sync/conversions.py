@@ -41,21 +41,28 @@ class UnknownConversion(PeernodeError):
 class TypeHistory:
     """The conversions of one table: the latest that was `applied` to each column, and one that is `awaited`.
 
-    `declared` has the column types as last synchronized. It is empty until the table's first copy has ended.
+    `declared` has the column types as last synchronized. `is_copied` says whether the table's first copy has ended.
     """
 
     declared: dict[str, str] = field(default_factory=dict)
     applied: dict[str, Conversion] = field(default_factory=dict)
     awaited: Conversion | None = None
+    is_copied: bool = False
 
     @classmethod
     def load(cls, state: dict[str, str], table: str) -> TypeHistory:
-        declared, applied, awaited = json.loads(state.get(f"conversions/{table}", "[{}, {}, null]"))
+        declared, applied, awaited, is_copied = json.loads(
+            state.get(f"conversions/{table}", "[{}, {}, null, false]")
+        )
         applied = {column: Conversion(*fields) for column, fields in applied.items()}
-        return cls(declared, applied, awaited and Conversion(*awaited))
+        return cls(
+            declared, applied, awaited and Conversion(*awaited), is_copied or f"due/{table}" not in state
+        )
 
     def save(self, backend: Backend, table: str) -> None:
-        backend.set_state(f"conversions/{table}", json.dumps([self.declared, self.applied, self.awaited]))
+        backend.set_state(
+            f"conversions/{table}", json.dumps([self.declared, self.applied, self.awaited, self.is_copied])
+        )
 
     def annotations(self) -> tuple[bytes, ...]:
         return tuple(CONVERTED + json.dumps(conversion).encode() for conversion in self.applied.values())
@@ -89,7 +96,7 @@ class TypeHistory:
         if (awaited := self.awaited) is None:
             return ""
         local_type = table.declared.get(awaited.column, awaited.new_type)
-        is_ready = accepts or not self.declared or self._number(awaited.column) >= awaited.number
+        is_ready = accepts or not self.is_copied or self._number(awaited.column) >= awaited.number
         if local_type == awaited.new_type or (is_ready and local_type != awaited.old_type):
             self.applied[awaited.column], self.awaited = awaited, None
             return ""
@@ -106,7 +113,7 @@ class TypeHistory:
 def _converted(backend: Backend, table: SyncedTable, store_key: bytes, columns: set[str]) -> set[str]:
     """Return the `columns` in which a row has changed. 2.5 that now reads as 2.50 has not changed.
 
-    An UPDATE that is not sent yet counts too, because the migration may have both converted and updated each row.
+    An UPDATE that is not sent yet counts too. Its value was not logged, so it may have been converted since.
     """
     record, (_, key) = backend.get_record(store_key), decode_store_key(store_key) or ("", ())
     old, changed = {**(record.row or {}), **record.local_values}, set[str]()

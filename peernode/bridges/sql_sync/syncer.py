@@ -180,8 +180,7 @@ class DatabaseSyncer:
         backend, reasons = self._backend, []
         for name, table in list(self._merger.tables.items()):
             types = self._merger.types[name] = TypeHistory.load(self._state, name)
-            if types.declared or f"due/{name}" not in self._state:
-                types.note_migration(backend, table, self._transaction)
+            types.note_migration(backend, table, self._transaction)
             with self._transaction(True):
                 if reason := types.settle(table):
                     del self._merger.tables[name]
@@ -421,7 +420,7 @@ class DatabaseSyncer:
                 return
         with self._transaction(True):
             backend.set_state(due, None)
-            self._merger.types[table.name].declared = table.declared
+            self._merger.types[table.name].is_copied = True
             self._merger.types[table.name].save(backend, table.name)
 
     def _has_lost_rows(self, table: SyncedTable) -> bool:

@@ -98,6 +98,44 @@ def test_a_conversion_is_noticed_in_rows_that_were_updated_too(synced, migration
         await_equal(database, numbers(a=100, b=200))
 
 
+@pytest.mark.parametrize(("value", "factor"), [("n", 1), ("n * 100", 100)], ids=["kept", "converted"])
+def test_unsent_updates_of_every_row_hide_no_conversion(bridges, synced, value, factor):
+    """The bridge cannot tell the two migrations apart, so it pauses the other database after either."""
+    first, second = synced(POSTGRES, POSTGRES)
+    assert bridges.all[0].stop() == 0
+    first("UPDATE item SET n = n + 2")
+    migrate(first, "bigint", value)
+    bridges.all[0].start()
+    await_pause(second, numbers(a=1, b=2))
+    migrate(second, "bigint", value)
+    await_equal(second, numbers(a=3 * factor, b=4 * factor))
+
+
+def test_a_conversion_during_the_first_copy_is_noticed(server, bridges, synced):
+    """The first database has sent its rows, but its copy has not ended: a row from the second waits for a lock."""
+    (second,) = synced(POSTGRES)
+    second("INSERT INTO item VALUES ('c', 3, '')")
+    await_equal(second, numbers(a=1, b=2, c=3))
+    slow_insert = (
+        "; INSERT INTO item VALUES ('d', 4, ''); CREATE FUNCTION await_lock() RETURNS trigger LANGUAGE plpgsql"
+        " AS 'BEGIN PERFORM pg_advisory_xact_lock(1); RETURN new; END';"
+        " CREATE TRIGGER slow BEFORE INSERT ON item FOR EACH ROW EXECUTE FUNCTION await_lock()"
+    )
+    with closing(Database(server.database())) as first:
+        first.script(ITEM + slow_insert)
+        first("SELECT pg_advisory_lock(1)")
+        start(bridges, first.address)
+        wait_for_rows(second, NUMBERS, numbers(a=1, b=2, c=3, d=4))
+        bridges.all[1].kill()
+        first("SELECT pg_advisory_unlock(1)")
+        migrate(first, "bigint", "n * 100")
+        bridges.all[1].start()
+        await_pause(second, numbers(a=1, b=2, c=3, d=4))
+        migrate(second, "bigint", "n * 100")
+        for database in (first, second):
+            await_equal(database, numbers(a=100, b=200, c=300, d=400))
+
+
 def test_each_of_several_migrations_is_applied_once(synced):
     """A database stays paused through a migration that converts nothing. A later conversion pauses it again."""
     first, second = synced(POSTGRES, POSTGRES)

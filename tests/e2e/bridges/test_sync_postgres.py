@@ -53,7 +53,7 @@ def watched(server, connect):
 # Rows that the bridge cannot see are not deleted
 
 REWRITES = (
-    "ALTER TABLE item ALTER n TYPE bigint",
+    "ALTER TABLE item ALTER note TYPE varchar(20)",
     "CREATE TEMP TABLE saved AS TABLE item; TRUNCATE item; INSERT INTO item TABLE saved",
     "CREATE TABLE new (LIKE item INCLUDING ALL); INSERT INTO new TABLE item;"
     " ALTER TABLE item RENAME TO old; ALTER TABLE new RENAME TO item",
