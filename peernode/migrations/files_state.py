@@ -1,6 +1,7 @@
-"""Recognizes a state database of `files` that 0.2 has written, by the facts that it lacks."""
+"""Recognizes a state database of `files` that an earlier release has written, by the facts that it lacks."""
 
 import os
+import stat
 from collections.abc import Iterable, Mapping
 from pathlib import Path
 
@@ -24,3 +25,8 @@ def missing_paths(root: Path, paths: Iterable[bytes]) -> list[bytes]:
 def lacks_mounts(facts: Mapping[str, int]) -> bool:
     """Return whether the state does not list the mounts, so that any of its directories may have been one."""
     return HAS_VOLUMES not in facts
+
+
+def lacks_sticky_bit(signature: tuple[int, ...] | None, mode: int) -> bool:
+    """Return whether a directory was recorded without its sticky bit, and must therefore be read and sent again."""
+    return bool(signature and stat.S_ISDIR(signature[0]) and signature[0] & ~mode & stat.S_ISVTX)

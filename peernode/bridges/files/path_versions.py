@@ -22,6 +22,8 @@ ABSENT = ""
 FILE = "file"
 LINK = "link"
 DIRECTORY = "folder"
+MODE_BITS = {ABSENT: 0o777, FILE: 0o777, LINK: 0o777, DIRECTORY: 0o1777}
+"""The bits of its mode that each kind of path has on every machine. Set-ID bits depend on local accounts."""
 NAME_BYTES_MAX = 255
 MODE_KEY = b"/mode"
 """The key that stores the mode of the directory itself. No path has this form."""
@@ -323,9 +325,7 @@ def summarized(version: ItemVersion) -> ItemVersion:
 def is_valid_body(body: Any) -> bool:
     match body:
         case (str(kind), bytes(), int(mode), str(), str(), int(modified_ns)):
-            return (
-                kind in (ABSENT, FILE, LINK, DIRECTORY) and 0 <= mode <= 0o777 and abs(modified_ns) < 1 << 63
-            )
+            return kind in MODE_BITS and 0 <= mode <= MODE_BITS[kind] and abs(modified_ns) < 1 << 63
     return False
 
 

@@ -15,6 +15,7 @@ from zlib import crc32
 import msgpack
 
 from ...limits import EARLIER_CONTENTS_KEPT
+from ...migrations.files_state import lacks_sticky_bit
 from ...system.descriptors import SQLITE_FULL_SYNC
 from ..forgotten_deletes import stored_ms_of
 from ..versions import ItemVersion
@@ -154,7 +155,10 @@ class StateDb:
         self.meta: dict[str, int] = dict(self._connection.execute("SELECT name, value FROM facts"))
         self.volumes = dict(self._connection.execute("SELECT path, identity FROM volumes"))
         for name, packed in self._connection.execute("SELECT path, known FROM paths"):
-            self._cache_record(name, unpack_record(packed))
+            record = unpack_record(packed)
+            if lacks_sticky_bit(record.signature, record.local.mode):
+                record = record._replace(signature=None)
+            self._cache_record(name, record)
 
     def _cache_record(self, path: bytes, record: PathRecord) -> None:
         for counted, sign in ((self.get(path), -1), (record, 1)):

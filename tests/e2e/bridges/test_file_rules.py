@@ -5,8 +5,14 @@ All bridges use one node, except in the test of reload loops, where machines are
 
 import os
 import subprocess
+from contextlib import closing
 
 import pytest
+
+from peernode.bridges.files.disk.directory_io import signature_of
+from peernode.bridges.files.state_db import StateDb
+from peernode.bridges.main_loop import _short_hash
+from peernode.system import daemon_registry
 
 from ...waiting import wait_until
 from .directories import DirectoryPair
@@ -77,6 +83,37 @@ def test_a_created_directory_has_the_mode_of_its_source(bridges):
         assert root.stat().st_mode & 0o777 == mode
     one.chmod(0o750)
     wait_until(lambda: two.stat().st_mode & 0o777 == 0o750, TIMEOUT_S)
+
+
+def test_a_directory_arrives_with_its_sticky_bit(bridges):
+    """Without the bit, any user of the other machine could delete the files of the others."""
+    one, two = bridges.directory / "one", bridges.directory / "two"
+    write(one, {"uploads/a": "a"})
+    one.chmod(0o1770)
+    (one / "uploads").chmod(0o1777)
+    for node, root in ("n1", one), ("n2", two):
+        bridges.start(node, "files", root).wait_for_output("synchronizing")
+    await_text(two / "uploads/a", "a")
+    assert [path.stat().st_mode & 0o7777 for path in (two, two / "uploads")] == [0o1770, 0o1777]
+    for mode in 0o777, 0o1777, 0o1555:
+        (two / "uploads").chmod(mode)
+        wait_until(lambda mode=mode: (one / "uploads").stat().st_mode & 0o7777 == mode, TIMEOUT_S)
+
+
+def test_a_sticky_bit_that_was_not_recorded_is_sent(bridges):
+    """The state of 1.0 has the directory's stat signature with the bit, and its mode without it."""
+    pair = DirectoryPair(bridges, {"uploads/a": "a"})
+    (pair.two / "uploads").chmod(0o777)
+    wait_until(lambda: (pair.one / "uploads").stat().st_mode & 0o7777 == 0o777, TIMEOUT_S)
+    name = _short_hash(pair.node.status()["cluster_id"], "n2", bridges.keyspace, str(pair.two))
+    state_path = daemon_registry.home() / ".files" / name
+    assert pair.bridge.stop() == 0
+    (pair.two / "uploads").chmod(0o1777)
+    signature = signature_of((pair.two / "uploads").stat())
+    with closing(StateDb(state_path)) as state:
+        state.update([(b"uploads", state.get(b"uploads")._replace(signature=signature))])
+    pair.bridge.start()
+    wait_until(lambda: (pair.one / "uploads").stat().st_mode & 0o7777 == 0o1777, TIMEOUT_S)
 
 
 def test_file_removed_while_ignored_is_not_deleted_elsewhere(bridges):

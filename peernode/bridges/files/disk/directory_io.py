@@ -26,6 +26,7 @@ from ..path_versions import (
     DIRECTORY,
     FILE,
     LINK,
+    MODE_BITS,
     PATH_BYTES_MAX,
     LargeContent,
     PathState,
@@ -512,7 +513,7 @@ def set_owner_and_mode(file: int, body: PathState) -> PathState:
         with suppress(OSError):
             os.fchown(file, *owner)
     with suppress(PermissionError):
-        os.fchmod(file, body.mode | real_mode(os.fstat(file).st_mode) & (stat.S_ISGID | stat.S_ISVTX))
+        os.fchmod(file, body.mode | os.fstat(file).st_mode & stat.S_ISGID)
     return state_from_stat(body.kind, body.content, os.fstat(file)).summary
 
 
@@ -521,7 +522,9 @@ owner_name = lru_cache(256)(accounts.owner_name)
 
 def state_from_stat(kind: str, content: bytes, status: os.stat_result) -> PathState:
     user, group = owner_name(status.st_uid, is_user=True), owner_name(status.st_gid, is_user=False)
-    return PathState(kind, content, real_mode(status.st_mode) & 0o777, user, group, status.st_mtime_ns)
+    return PathState(
+        kind, content, real_mode(status.st_mode) & MODE_BITS[kind], user, group, status.st_mtime_ns
+    )
 
 
 def is_open_for_writing(parent: int, name: bytes) -> bool:

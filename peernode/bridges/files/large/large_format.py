@@ -9,6 +9,7 @@ so the value also decodes as a version with a long change id, whose body is a li
 """
 
 import os
+import stat
 from collections.abc import Iterator
 from zlib import crc32
 
@@ -17,7 +18,7 @@ from ....client.blobs import REF_BYTES, split_value
 from ....limits import BRIDGED_BYTES_MAX
 from ...version_store import VersionStore
 from ...versions import ID_BYTES, ItemVersion, unpack_version
-from ..path_versions import FILE, LINK, LargeContent, body_of, is_valid_body
+from ..path_versions import DIRECTORY, FILE, LINK, LargeContent, body_of, is_valid_body
 
 SMALLEST_CHUNK_BYTES, LARGEST_CHUNK_BYTES = 512 << 10, 960 << 10
 ANCHOR = b"\x9e\xb7"
@@ -30,6 +31,8 @@ HEADER_BYTES = 3
 """The length of the MessagePack headers of the array and of its first element, with which a reference starts."""
 LONG_ID_BYTES = REF_BYTES - HEADER_BYTES + ID_BYTES
 LINK_PREFIX = b"/peernode-large-file/"
+STICKY_NS = -1
+"""The stored time of a directory with the sticky bit. A stored mode has nine bits, and nothing uses that time."""
 
 
 def read_chunks(file: int, offset: int = 0) -> Iterator[bytes]:
@@ -70,6 +73,10 @@ def file_version_store(node: Client, keyspace: str, prefix: bytes = b"") -> Vers
 def pack_file_version(version: ItemVersion) -> bytes:
     """Encode a version. The value of a large file starts with the reference of its content."""
     body = body_of(version)
+    if body.mode & stat.S_ISVTX:
+        return version._replace(
+            body=body._replace(mode=body.mode ^ stat.S_ISVTX, modified_ns=STICKY_NS)
+        ).packed
     if not body.large_content:
         return version.packed
     # The target includes the reference, because a bridge drops a conflicting version with equal content.
@@ -91,9 +98,11 @@ def unpack_file_version(value: bytes) -> ItemVersion | None:
         return None
     past = tuple(change[-ID_BYTES:] if len(change) == LONG_ID_BYTES else change for change in version.past)
     reference, _ = split_value(value)
+    if (body := body_of(version)).kind == DIRECTORY and body.modified_ns == STICKY_NS:
+        body = body._replace(mode=body.mode | stat.S_ISVTX, modified_ns=0)
     if reference is None:
-        return version._replace(past=past)
+        return version._replace(past=past, body=body)
     if reference.size <= BRIDGED_BYTES_MAX:  # the written file would not be recognized as this version
         return None
-    body = body_of(version)._replace(kind=FILE, content=LargeContent(reference.packed))
+    body = body._replace(kind=FILE, content=LargeContent(reference.packed))
     return version._replace(change=version.change[-ID_BYTES:], past=past, body=body)
