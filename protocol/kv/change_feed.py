@@ -20,8 +20,9 @@ from ..replica.digests import is_internal, is_version_tombstone
 from ..replica.entry import row_bytes
 from ..replica.replica import Replica
 from ..replica.store import CorruptRow, Store
-from ..types import CommitNumber, Instant
+from ..types import CommitNumber, FullKey, Instant
 from .counters.layout import counter_of, generation_of
+from .counters.torn import is_torn
 from .feed_items import FeedReader, LiveRuns, StoreChange
 from .idle_watchers import IdleWatchers
 from .unmarked_deadlines import UnmarkedDeadlines
@@ -97,6 +98,8 @@ class ChangeFeed(Component):
         self._pool = replica.memory.pool(ChangePool, self._clear)
         self._swept_ms = 0
         self._unmarked = UnmarkedDeadlines(renderer.committed_reader)
+        self._withheld: set[FullKey] = set()
+        """The torn counters that watchers were shown without a sum."""
         self.has_started = False
         """Whether the first tick has run, which establishes which entries had expired before this node started."""
 
@@ -113,6 +116,19 @@ class ChangeFeed(Component):
     def at(self, index: int) -> StoreChange:
         """Return the buffered change with this feed index."""
         return self._changes[index - self.first_index]
+
+    def withholds(self, entry: Entry) -> bool:
+        """Return whether an entry is a torn counter. If so, it enters the feed again when the sync has ended."""
+        full_key = entry.keyspace, entry.key
+        if is_withheld := is_torn(self.replica, self.store, full_key):
+            self._withheld.add(full_key)
+        return is_withheld
+
+    def _release_counters(self, turn: Turn) -> None:
+        entries = filter(None, map(self.replica.newest, sorted(self._withheld)))
+        self._withheld.clear()
+        if counters := [entry for entry in entries if not self.replica.staging.holds(entry)]:
+            self._append(turn, StoreChange(counters, {}, self._swept_ms))
 
     def on_durable(self, turn: Turn, commit_number: CommitNumber) -> None:
         counters = (
@@ -149,6 +165,8 @@ class ChangeFeed(Component):
             expired = owners.user_changes(list(self.store.expiring(*span)))
             if expired := expired + self._unmarked.take_passed(self._swept_ms):
                 self._append(turn, StoreChange(expired, {}, self._swept_ms))
+        if self._withheld and not self.replica.has_torn_counters:
+            self._release_counters(turn)
 
     def end_turn(self, turn: Turn) -> None:
         """Publish the ephemeral keys that appeared or disappeared in this turn.

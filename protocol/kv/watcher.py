@@ -370,7 +370,9 @@ class Watcher:
         if page.corrupt or any(has_lost_row(self._replica, entry) for entry in page.items):
             return None
         changes: list[tuple[ChangeKind, Entry]] = [
-            ("put", entry) for entry in page.items if not self._replica.staging.holds(entry)
+            ("put", _as_damaged(entry) if self._feed.withholds(entry) else entry)
+            for entry in page.items
+            if not self._replica.staging.holds(entry)
         ]
         return WatchBatch(changes, self._cursor_after(changes, listed_key=page.next), feed_index)
 
@@ -521,9 +523,13 @@ class Watcher:
         if entry.value is None or self._replica.is_owner_gone(entry) or 0 < entry.expires_ms <= swept_ms:
             return "expire" if entry.expires_ms and not entry.is_deleted_counter else "delete", entry
         with suppress(CorruptRow):
-            if not has_lost_row(self._replica, entry):
+            if not (entry.is_counter and (has_lost_row(self._replica, entry) or self._feed.withholds(entry))):
                 return "put", with_stored_sum(entry, self._store)
-        return "put", PackedCollectionEntry(entry.keyspace, entry.key, *entry.version, None, is_corrupt=True)
+        return "put", _as_damaged(entry)
+
+
+def _as_damaged(entry: Entry) -> Entry:
+    return PackedCollectionEntry(entry.keyspace, entry.key, *entry.version, None, is_corrupt=True)
 
 
 def _needs_rendering(change: tuple[ChangeKind, Entry]) -> bool:

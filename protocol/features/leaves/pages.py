@@ -4,7 +4,7 @@ Where most rows are deleted, both ends skip the tombstones that the leaf has had
 """
 
 from bisect import bisect_left
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from typing import NamedTuple
 
 from msgspec.structs import replace
@@ -58,11 +58,11 @@ class Pages:
     """Reads the rows under one granted prefix in pages, and caches the pages' digests.
 
     Only the consecutive pages from the first key are cached, so a request for an arbitrary position cannot enlarge
-    the cache.
+    the cache. A key for which `withholds` is true is reported as damaged.
     """
 
-    def __init__(self, store: Store, span: FullKey) -> None:
-        self._store, self._span = store, span
+    def __init__(self, store: Store, span: FullKey, withholds: Callable[[FullKey], bool]) -> None:
+        self._store, self._span, self._withholds = store, span, withholds
         self._starts = [START]
         self._summaries: dict[Position, PageSummary] = {}
 
@@ -83,9 +83,17 @@ class Pages:
         if is_sparse := may_be_sparse and until is not None and 2 * _count_deleted(stored) > len(stored):
             stored, until = self._read(pull.after, ahead)
             cost += len(stored) + SPARSE_TOMBSTONE_COST * _count_tombstones(stored)
-        rows = [(position, for_leaf(entry)) for position, entry in stored if entry is not None]
+        keys = {position[0] for position, _ in stored}
+        withheld = {key for key in keys if self._withholds((pull.keyspace, key))}
+        rows = [
+            (position, for_leaf(entry)) for position, entry in stored if entry and position[0] not in withheld
+        ]
         compared = compared_rows(self._store, pull.keyspace, rows, is_sparse=is_sparse)
-        damaged = [DamagedRow(position) for position, entry in stored if entry is None]
+        damaged = [
+            DamagedRow(position)
+            for position, entry in stored
+            if entry is None or (position[0] in withheld and not position[1])
+        ]
         page = Page(until, digest_of((entry for _, entry in compared), time_ms), [], is_sparse, damaged)
         self._remember(
             pull.after, _summarize(page, [entry for _, entry in rows], heads if is_sparse else {}, time_ms)

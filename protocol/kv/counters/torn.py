@@ -5,6 +5,7 @@ some were deleted and their tombstones purged, which only the manifest at its en
 records such a sync. The parts that it has brought are those that no head covers yet.
 
 The refusal ends when the sync is finished or skipped, or when a client sets the counter, which cancels all its rows.
+Until then, watchers and leaves are told that the key is damaged.
 
 A counter is also refused while one of its rows is lost (replica/lost_keys.py), unless it has been set since.
 """
@@ -23,27 +24,26 @@ from .layout import counter_prefix, shares_in
 
 def torn_counter_error(replica: Replica, store: Store, full_key: FullKey) -> RequestError | None:
     """Return an error if a key holds a counter whose sum may be wrong."""
-    if (
-        not (replica.has_torn_counters or replica.lost_keys.keys)
-        or (counter := replica.newest(full_key)) is None
-        or not counter.is_counter
-    ):
-        return None
-    if has_lost_row(replica, counter):
-        return lost_error(f"the counter {counter.key!r} cannot be read")
-    if not replica.has_torn_counters:
-        return None
-    prefix = counter_prefix(counter)
-    rows = {row.key: row for row in store.scan(COUNTERS_KEYSPACE, prefix, None, corrupt=[])}
-    rows |= replica.staging.rows_with_prefix(COUNTERS_KEYSPACE, prefix)
-    if not _may_be_torn(replica, counter, rows.values()):
+    if replica.lost_keys.keys and (entry := replica.newest(full_key)) and has_lost_row(replica, entry):
+        return lost_error(f"the counter {entry.key!r} cannot be read")
+    if not is_torn(replica, store, full_key):
         return None
     return RequestError(
         "unavailable",
-        f"the counter {counter.key!r} has arrived only in part, because a sync has not finished",
+        f"the counter {full_key[1]!r} has arrived only in part, because a sync has not finished",
         "try again, or start the member that was sending; if it is lost, set the key, or run: peernode sync skip",
         retryable=True,
     )
+
+
+def is_torn(replica: Replica, store: Store, full_key: FullKey) -> bool:
+    """Return whether a key holds a counter of which an unfinished sync may have brought only some parts."""
+    if not (replica.has_torn_counters and (counter := replica.newest(full_key)) and counter.is_counter):
+        return False
+    prefix = counter_prefix(counter)
+    rows = {row.key: row for row in store.scan(COUNTERS_KEYSPACE, prefix, None, corrupt=[])}
+    rows |= replica.staging.rows_with_prefix(COUNTERS_KEYSPACE, prefix)
+    return _may_be_torn(replica, counter, rows.values())
 
 
 def has_lost_row(replica: Replica, entry: Entry) -> bool:

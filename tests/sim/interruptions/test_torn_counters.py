@@ -9,6 +9,7 @@ from peernode.protocol.antientropy.half_syncs import HalfSyncs
 from peernode.protocol.errors import RequestError
 from peernode.protocol.inputs import Increment, SkipFirstSync
 from peernode.protocol.keyspaces.definitions import COUNTERS_KEYSPACE, DEFAULT_KEYSPACE
+from peernode.protocol.kv import change_feed
 from peernode.protocol.kv.counters.reset import CounterReset
 from peernode.protocol.replica import snapshot_scan
 
@@ -132,6 +133,38 @@ def rows_exceed_a_chunk():
         require_refusal(cluster, (b"7", b"100"), "return")
 
 
+def counter_is_watched(ending="return"):
+    """An old and a new watcher get the key without a sum, and its value when the refusal ends."""
+    cluster = with_counter()
+    holder, writer = cluster.nodes
+    watch = partial(holder.node.queries.root_store.watcher, KEYSPACE, KEY, None, list_existing=True)
+
+    def values(watcher):
+        seen = set()
+        while (batch := watcher.peek()) is not None:
+            seen |= {REFUSED if getattr(it, "is_corrupt", False) else it.value for _, it in batch.changes}
+            watcher.advance(batch)
+        return seen
+
+    old = watch()
+    assert values(old) == {b"7"}
+    cluster.delete(writer)
+    cluster.until(lambda: writer.disk.get(KEYSPACE, KEY) is None, 10 * GC_AGE_S, "nothing is purged")
+    break_sync(cluster, lambda: has_reset_row(holder))
+    cluster.advance(5)
+    for watcher in (old, new := watch()):
+        require((early := values(watcher)) == {REFUSED}, f"R9: a watcher sees {early}")
+    if ending == "skip":
+        cluster.handle(holder, SkipFirstSync(ignore))
+    else:
+        cluster.boot(writer)
+        cluster.heal()
+    cluster.advance(10)
+    assert read(cluster, holder) != REFUSED
+    for watcher in (old, new):
+        assert watcher.has_gap or values(watcher) == {read(cluster, holder)}
+
+
 def has_reset_row(host):
     return any(row.refreshes and row.value for row in host.disk.scan(COUNTERS_KEYSPACE, b"", None))
 
@@ -168,11 +201,22 @@ def test_an_operator_ends_the_refusal(ending):
     delete_is_purged(ending)
 
 
+def test_a_watcher_gets_the_sum_when_the_sync_is_skipped():
+    """No row of the counter changes at that moment."""
+    counter_is_watched("skip")
+
+
 @caught_by(delete_is_purged, "R9")
 @caught_by(rows_exceed_a_chunk, "R9")
 def torn_counter_is_summed(patch):
     """No sync is taken to tear a counter."""
     patch.setattr(half_syncs, "_may_tear_counter", noop)
+
+
+@caught_by(counter_is_watched, "R9")
+def torn_counter_is_watched(patch):
+    """Only reads refuse a torn counter."""
+    patch.setattr(change_feed, "is_torn", noop)
 
 
 @caught_by(delete_is_purged, "R9")

@@ -14,10 +14,11 @@ from peernode.protocol.core.disk import DiskState
 from peernode.protocol.features.claims.overrides import AcknowledgeDamage
 from peernode.protocol.features.leaves import pages
 from peernode.protocol.features.leaves.leaf.comparison import Comparison
+from peernode.protocol.features.leaves.member import subscriptions
 from peernode.protocol.features.leaves.member.damaged_store import StoreDamage
 from peernode.protocol.features.leaves.member.intake import Intake
 from peernode.protocol.features.leaves.rows import hidden_rows
-from peernode.protocol.inputs import DiskChecked, Increment, Put
+from peernode.protocol.inputs import Delete, DiskChecked, Increment, Put
 from peernode.protocol.replica.lost_keys import LostKeys
 
 from ..cluster.checks import require
@@ -290,6 +291,40 @@ def gaps_forgotten(patch):
 def nothing_returns(patch):
     "A leaf keeps a damaged row to itself."
     patch.setattr(Comparison, "_return", noop)
+
+
+def counter_is_torn():
+    """The hub's sync breaks after the rows that cancel a counter's increments, and before its purged delete."""
+    world, hub, writer = start(members=2)
+    world.redials = False
+    world.connect(world.a, hub)
+    world.go_away(world.b)
+    world.ask(hub, Put, *COUNTER, b"1", None)
+    world.ask(hub, Increment, *COUNTER, 6)
+    world.advance(2)
+    reconnect = world.cut_off(writer)
+    world.ask(writer, Delete, *COUNTER)
+    world.until(lambda: writer.disk.get(*stored_as(COUNTER)) is None, 600, "nothing is purged")
+    for number in range(200):
+        world.ask(writer, Put, "data", b"filler/%d" % number, b"v", None)
+    reconnect()
+    world.step_until(lambda: world.shown(hub, COUNTER) is None)
+    world.crash(writer)
+    world.come_back(world.b, is_new=True)
+    shown = [world.shown(leaf, COUNTER) for leaf in (world.a, world.b)]
+    require(shown == [{b"7"}, None], f"claims: the leaves show {shown}")
+    world.require_not_current(world.a)
+    world.require_service(hub)
+    world.boot(writer)
+    world.advance(20)
+    assert [world.shown(host, COUNTER) for host in (hub, world.a, world.b)] == [set()] * 3
+    assert world.is_settled(world.a) and world.is_settled(world.b)
+
+
+@caught_by(counter_is_torn, "claims")
+def torn_counter_is_sent(patch):
+    "A member sends its leaves the parts of a counter that a broken sync has brought."
+    patch.setattr(subscriptions, "is_torn", noop)
 
 
 @caught_by(hidden_rows_return, "claims")

@@ -136,7 +136,7 @@ class Gateway(Component):
         self._damage.note_loss(turn)
         if not self.sessions:
             return
-        if self._damage.has_changed():
+        if self._damage.has_changed() or self._subscriptions.release_counters():
             for subscription in self._subscriptions.by_span.values():
                 subscription.pages.clear()
             self._restart_rounds()

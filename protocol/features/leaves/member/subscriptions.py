@@ -5,6 +5,7 @@ from itertools import islice
 
 from ....core.rows import Entry
 from ....kv.counters.layout import generation_of
+from ....kv.counters.torn import is_torn
 from ....prefix_index import PrefixIndex
 from ....replica.observers import MergeObserver
 from ....replica.replica import Replica
@@ -42,13 +43,15 @@ class Subscriptions(MergeObserver):
 
         Those rows need not be sent to the leaves again.
         """
+        self._withheld: set[FullKey] = set()
+        """The torn counters whose rows the leaves were not sent."""
 
     def add(self, session: Session) -> None:
         for span in session.ranges.spans:
             if not self.by_span:
                 self._replica.observers.add(self)
             if span not in self.by_span:
-                self.by_span[span] = Subscription(Pages(self._store, span))
+                self.by_span[span] = Subscription(Pages(self._store, span, self._withholds))
                 self._index[span[0]].add(span[1], self.by_span[span])
             self.by_span[span].sessions[session] = None
 
@@ -93,6 +96,18 @@ class Subscriptions(MergeObserver):
         self._forget_notes(changes)
         return concerned
 
+    def release_counters(self) -> bool:
+        """Return whether counters were withheld and the syncs that tore them have ended, and forget them if so."""
+        if self._replica.has_torn_counters or not self._withheld:
+            return False
+        self._withheld.clear()
+        return True
+
+    def _withholds(self, owner: FullKey) -> bool:
+        if is_withheld := is_torn(self._replica, self._store, owner):
+            self._withheld.add(owner)
+        return is_withheld
+
     def _matching(self, owner: FullKey) -> list[Subscription]:
         index = self._index.get(owner[0])
         return index.matching(owner[1]) if index is not None and not is_local_key(owner) else []
@@ -103,6 +118,12 @@ class Subscriptions(MergeObserver):
         Leaves hold a key's internal rows only together with the key's main entry. Changed internal rows are therefore
         sent with the main entry, and a new main entry is sent with the internal rows that have arrived before it.
         """
+        was_withheld = owner in self._withheld
+        if self._withholds(owner):
+            return [] if was_withheld else None
+        if was_withheld:
+            self._withheld.remove(owner)
+            return None
         try:
             rows = {
                 full_key: stored_row(self._store, owner, full_key)  # a dropped entry appears as a delete

@@ -16,6 +16,7 @@ from peernode.protocol.expiry_encoding import ephemeral_expiry
 from peernode.protocol.keyspaces.definitions import DEFAULT_KEYSPACE, define
 from peernode.protocol.kv.counters.layout import with_stored_sum
 from peernode.protocol.kv.watcher import WatchCursor, Watcher
+from peernode.protocol.replica.entry import PackedCollectionEntry
 from peernode.protocol.wire.fields import COUNTER_MAX
 
 from ..checks import require
@@ -32,7 +33,12 @@ WatchedVersions = dict[bytes, tuple[object, ...]]
 """A watcher's view of the keys: the version of each key, or the value if the key is a counter."""
 
 
+NO_SUM = ("damaged",)
+
+
 def version_of(entry: Entry) -> tuple[object, ...]:
+    if isinstance(entry, PackedCollectionEntry) and entry.is_corrupt:
+        return NO_SUM
     return (entry.value,) if entry.is_counter else (entry.hlc, entry.origin, entry.seq)
 
 
@@ -184,8 +190,9 @@ class Watchers:
             return
         for key in sorted(actual.keys() | client.versions.keys()):
             watched, stored = client.versions.get(key), actual.get(key)
+            is_withheld = watched == NO_SUM and (KEYSPACE, key) in host.node.components.change_feed._withheld
             require(
-                watched == stored or self._is_changing(host, key),
+                watched == stored or is_withheld or self._is_changing(host, key),
                 f"W1: {client.name} is wrong about {key!r} on {host.name}: {watched}, not {stored}",
             )
 
