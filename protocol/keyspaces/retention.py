@@ -34,5 +34,6 @@ class RetentionRules:
 
     def find(self, keyspace: str, key: bytes) -> int | None:
         """Return the milliseconds of the rule with the longest prefix of a key, or None if no rule applies."""
-        rules = self.by_keyspace.get(keyspace, {}).items()
-        return next((keep_ms for prefix, keep_ms in rules if key.startswith(prefix)), None)
+        if (rules := self.by_keyspace.get(keyspace)) is None:
+            return None
+        return next((keep_ms for prefix, keep_ms in rules.items() if key.startswith(prefix)), None)
