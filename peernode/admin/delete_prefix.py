@@ -11,7 +11,7 @@ from ..api.callbacks import result_of
 from ..api.data.txn import to_client_error
 from ..api.rpc_types import Responder
 from ..features import delete_prefix as pages
-from ..features.delete_prefix import DeletePrefixResponse, KvDeletePrefix
+from ..features.delete_prefix import DeletePrefixResponse, KvDeletePrefix, after_deletes
 from .claims.methods import CLAIMS
 
 
@@ -30,7 +30,11 @@ def delete_prefix(api: Api, params: KvDeletePrefix, respond: Responder[DeletePre
         api.runtime.flush_clients()
 
     keyspace = api.store.queries.resolve(params.keyspace)
-    if params.after is None and not isinstance(keyspace, RequestError) and keyspace.voters:
+    if params.after is not None:
+        pages.delete_prefix(
+            api, params, lambda page: respond(after_deletes(page) if isinstance(page, RequestError) else page)
+        )
+    elif not isinstance(keyspace, RequestError) and keyspace.voters:
         deadline_s = trio.current_time() + ACKS_WAIT_MS / 2000
         api.runtime.start_task(catch_up)
     else:

@@ -66,7 +66,7 @@ def delete_prefix(api: Api, params: KvDeletePrefix, respond: Responder[DeletePre
         if isinstance(keyspace, RequestError):
             respond(keyspace)
             return
-        share = 2 if is_recorded or keyspace.voters else 1  # for the records, or a check of each key
+        share = 1 + is_recorded + bool(keyspace.voters)  # for the records, and a check of each key
         limit = min(params.limit, SCAN_ITEMS_MAX // share)
         page = queries.scan(
             name,
@@ -112,6 +112,13 @@ def delete_prefix(api: Api, params: KvDeletePrefix, respond: Responder[DeletePre
         api.runtime.start_task(delete_if_history_has_room)
     else:
         api.when_durable(delete_page)
+
+
+def after_deletes(error: RequestError) -> RequestError:
+    """Return the error of a step that is not the first, or that has failed only on some shards."""
+    return msgspec.structs.replace(
+        error, message=f"only some keys were deleted; for the rest, {error.message}"
+    )
 
 
 def absent_keys(conflict: TxnConflicted) -> set[bytes]:

@@ -22,7 +22,7 @@ from ...api.data.scan import KvScan, ScanResponse
 from ...api.rpc_types import Responder
 from ...api.subscriptions import NotificationSink
 from ...responses import Conflicts, Undecided
-from ..delete_prefix import KvDeletePrefix
+from ..delete_prefix import KvDeletePrefix, after_deletes
 from .routing import shards_of
 from .sessions import ShardedRequest
 
@@ -130,7 +130,8 @@ def delete_prefix(
     def merge(outcomes: dict[ShardId, Any]) -> object:
         pages = outcomes.values()
         if errors := [page for page in pages if isinstance(page, RequestError)]:
-            return errors[0]
+            has_deleted = any(isinstance(page, dict) and page["deleted"] for page in pages)
+            return after_deletes(errors[0]) if has_deleted or params.after else errors[0]
         cursors = (page["next"] for page in pages if page["next"] is not None)
         return {"deleted": sum(page["deleted"] for page in pages), "next": min(cursors, default=None)}
 

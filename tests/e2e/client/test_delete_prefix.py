@@ -9,6 +9,8 @@ import anyio
 import pytest
 
 import peernode
+from peernode.protocol.limits import TXN_OPS_MAX
+from peernode.testing import TemporaryCluster
 
 from ...waiting import wait_until
 from ..harness.daemons import Daemons, daemons_in, environment
@@ -48,6 +50,37 @@ def test_only_the_prefix_is_deleted(node, keyspace):
         node.delete_prefix("", keyspace=keyspace)
     assert [item.key for item in node.scan(keyspace=keyspace)] == others
     assert node.delete_prefix("", keyspace=keyspace, all=True) == 3
+
+
+@pytest.mark.parametrize("keyspace", ["lww", "coordinated", "primary"])
+@pytest.mark.parametrize(("count", "key_bytes"), [(1100, 8), (300, 900)], ids=["many", "long"])
+def test_the_history_keeps_every_deleted_value(node, keyspace, count, key_bytes):
+    """With voters, each key of a page takes a check, a guard for its record, and a write."""
+    prefix = f"kept{count}/"
+    keys = [prefix + str(number).zfill(key_bytes) for number in range(count)]
+    node.put_many(dict.fromkeys(keys, "1"), keyspace=keyspace)
+    assert node.delete_prefix(prefix, keyspace=keyspace, history=True) == count
+    assert len(list(node.history(prefix, keyspace=keyspace))) == count
+
+
+def test_the_history_keeps_the_values_of_the_largest_transaction(node):
+    """The checks that the daemon adds for the records do not count toward the limit."""
+    keys = [f"large/{number}" for number in range(TXN_OPS_MAX)]
+    node.put_many(dict.fromkeys(keys, "1"), keyspace="coordinated")
+    writes = [{"keyspace": "coordinated", "key": key.encode(), "delete": True} for key in keys]
+    assert node.call("txn.commit", writes=writes, history=True)["history"]["kept"] == TXN_OPS_MAX
+
+
+def test_an_error_on_one_shard_says_that_others_were_deleted():
+    """The error of that shard alone would say that nothing was done."""
+    with TemporaryCluster(3) as cluster:
+        node = cluster.client("n1")
+        node.create_keyspace("spread", shards=6, replicas=1)
+        cluster.wait_converged()
+        node.put_many({f"p/{number}": "1" for number in range(60)}, keyspace="spread")
+        cluster.kill("n3")
+        with pytest.raises(peernode.PeernodeError, match=r"^only some keys were deleted"):
+            node.delete_prefix("p/", keyspace="spread")
 
 
 def test_counters_are_deleted_by_the_async_client(web, node):
