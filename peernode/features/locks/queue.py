@@ -87,6 +87,12 @@ class LockQueues:
         if not queue.places and queue.has_changed is None:
             del self._queues[place.name]
 
+    def has_waiters(self, name: bytes) -> bool:
+        """Return whether a client of this node or of a peer is queued for a lock."""
+        announced = self._announced.get(name, {}).values()
+        is_queued = name in self._queues and bool(self._queues[name].places)
+        return is_queued or any(until_s > trio.current_time() for _, until_s in announced)
+
     def is_first(self, place: Place) -> bool:
         return self._queues[place.name].first is place and self._time_until_first_s(place) <= 0
 

@@ -36,25 +36,24 @@ def acquire(api: Api, params: LockAcquire, respond: Responder[LockResponse], sin
     """Acquire a lock and respond with its new fencing token.
 
     If the lock is held, respond with a `conflict` error whose `retry_ms` is the time until the lease expires unless
-    it is renewed. With `wait_ms`, earlier waiters go first, and the error is delayed until it is worth asking again.
+    it is renewed. Earlier waiters go first. With `wait_ms`, the error is delayed until it is worth asking again.
     """
     ttl_ms, respond = choose_ttl(api, params, respond)
     is_queued = (params.wait_ms or params.ticket) and len(params.name) <= KEY_BYTES_MAX
-    place = QUEUES.get(api).enter(params.name, params.ticket) if is_queued else None
-    if place is None:
+    queues = QUEUES.get(api)
+    place = queues.enter(params.name, params.ticket) if is_queued else None
+    if place is not None:
+        respond = QueuedRequest(api, place, params.wait_ms, respond).on_outcome
+    if queues.is_first(place) if place else not queues.has_waiters(params.name):
         Acquisition(api, params.name, ttl_ms, "", respond, sink.login).start()
-        return
-    request = QueuedRequest(api, place, params.wait_ms, respond)
-    if params.wait_ms and not QUEUES.get(api).is_first(place):
-        request.on_outcome(not_first_error(api, params.name))
     else:
-        Acquisition(api, params.name, ttl_ms, "", request.on_outcome, sink.login).start()
+        respond(not_first_error(api, params.name))
 
 
 def not_first_error(api: Api, name: bytes) -> RequestError:
     local = local_lock(api, name, None)
     if local is not None and local[1].holder:
-        return lock_held_error(name, local[1], 0)
+        return lock_held_error(name, local[1], longest_claim(api, name, *local)[0])
     text = f"other clients have waited longer for the lock {quoted_name(name)}"
     return RequestError("conflict", text, "try again later", retryable=True)
 

@@ -14,7 +14,7 @@ import pytest
 import trio
 
 from peernode.client import lock_timing
-from peernode.client.errors import PeernodeError
+from peernode.client.errors import NoDaemon, PeernodeError
 from peernode.features.locks import waiting
 from peernode.features.locks.limits import ANNOUNCEMENT_LIFE_S, PLACE_KEPT_S
 from peernode.features.locks.queue import QUEUES, LockQueues
@@ -83,6 +83,23 @@ async def waiters_arrive_in_turn(cluster):
 
 
 @script
+async def a_client_that_never_waits_loops(cluster):
+    """It asks again as soon as it has released the lock, beside a waiter on its own node and on another."""
+    hosts = await start(cluster)
+    for waiter in hosts[:2]:
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(wait_for_lock, cluster, waiter)
+            await trio.sleep(PROMPT_S)
+            await cluster.release(hosts[0])
+            assert not await cluster.acquire(hosts[0]), (
+                "Q1: a client that does not wait overtakes one that does"
+            )
+        await cluster.release(waiter)
+        await trio.sleep(PROMPT_S)
+        await cluster.must_acquire(hosts[0])
+
+
+@script
 async def lock_is_released(cluster):
     hosts = await start(cluster)
     for holder, waiter in ((0, 1), (1, 1), (1, 2)):
@@ -142,6 +159,12 @@ def waits_for_a_release(patch):
     patch.setattr(waiting.QueuedRequest, "_time_until_free_s", lambda *_: inf)
 
 
+@caught_by(a_client_that_never_waits_loops, "Q1")
+def only_waiters_take_turns(patch):
+    """A request without a wait ignores the queue."""
+    patch.setattr(LockQueues, "has_waiters", noop)
+
+
 MUTANTS = mutants_of(__name__)
 
 
@@ -197,3 +220,12 @@ def test_leases_never_overlap_while_waiters_crash(seed):
 
     scenario()
     assert turns.total() > 8
+
+
+def test_a_waiter_outlives_a_daemon_that_dies_just_after_its_arrival():
+    """The first request is refused at once. Otherwise its end would look like a machine without a daemon."""
+    attempts = lock_timing.LockWait(None, inf, outlives_daemon=True)
+    assert attempts.params(10)["wait_ms"] == 1000 * lock_timing.FIRST_WAIT_S
+    attempts.pause_s(PeernodeError("", code="conflict", retryable=True, details={"ticket": 1}))
+    assert attempts.params(10) == {"wait_ms": 2500, "ticket": 1}
+    assert attempts.pause_s(NoDaemon("", retryable=True)) > 0
