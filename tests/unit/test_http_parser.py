@@ -126,6 +126,10 @@ UNLIKE_RELEASE_1 = {
     "relative target": (b"GET a HTTP/1.1\r\nHost: h\r\n\r\n", [400]),
     "1.2": (b"GET /a HTTP/1.2\r\nHost: h\r\n\r\n", [400]),
     "HTTP/2": (b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n", [400]),
+    "head above the limit": (
+        GET + b"Cookie: ".ljust(HTTP_HEAD_BYTES_MAX - len(GET) - 3, b"x") + b"\r\n\r\n",
+        [431],
+    ),
     "length as a trailer": (PUT + CHUNKED + CHUNKS[:-2] + LENGTH + b"\r\n", [400]),
 }
 """Release 1.0, whose parser was h11, closed the connection after an upgrade, and refused the two codings with 501.

@@ -50,7 +50,7 @@ class RequestParser:
         """Return the next head, or None if it is incomplete. The previous body must have been taken."""
         if not self.buffer:
             return None
-        if (end := HEAD_END.search(self.buffer, self._searched_bytes)) is None:
+        if (end := HEAD_END.search(self.buffer, self._searched_bytes, HTTP_HEAD_BYTES_MAX)) is None:
             if not VERB.match(self.buffer, 0, 1):  # a client that has sent a TLS handshake would wait
                 raise malformed("the request line is malformed")
             if len(self.buffer) > HTTP_HEAD_BYTES_MAX:
