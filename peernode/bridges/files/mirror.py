@@ -45,6 +45,7 @@ from .path_versions import (
     Distrust,
     PathRecord,
     StatSignature,
+    body_of,
     display_path,
     is_safe_path,
     is_within,
@@ -267,7 +268,9 @@ class DirectoryMirror:
                 version = unpack_file_version(change.value) if change.value else None
                 if version and change.version:
                     self._merger.timeline.observe(change.key, version, change.version)
-                self._remote_changes[change.key] = change.version if change.value else None
+                # 1.0 has recorded the version of a sticky directory without applying that bit.
+                is_sticky = version and body_of(version).mode & stat.S_ISVTX
+                self._remote_changes[change.key] = change.version if change.value and not is_sticky else None
 
     def _process_due(self) -> float:
         """Examine and merge the paths that are due. Return the monotonic time at which more work is due."""

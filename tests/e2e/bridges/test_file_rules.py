@@ -100,20 +100,41 @@ def test_a_directory_arrives_with_its_sticky_bit(bridges):
         wait_until(lambda mode=mode: (one / "uploads").stat().st_mode & 0o7777 == mode, TIMEOUT_S)
 
 
+def state_path(pair):
+    name = _short_hash(pair.node.status()["cluster_id"], "n2", pair.bridges.keyspace, str(pair.two))
+    return daemon_registry.home() / ".files" / name
+
+
 def test_a_sticky_bit_that_was_not_recorded_is_sent(bridges):
     """The state of 1.0 has the directory's stat signature with the bit, and its mode without it."""
     pair = DirectoryPair(bridges, {"uploads/a": "a"})
     (pair.two / "uploads").chmod(0o777)
     wait_until(lambda: (pair.one / "uploads").stat().st_mode & 0o7777 == 0o777, TIMEOUT_S)
-    name = _short_hash(pair.node.status()["cluster_id"], "n2", bridges.keyspace, str(pair.two))
-    state_path = daemon_registry.home() / ".files" / name
     assert pair.bridge.stop() == 0
     (pair.two / "uploads").chmod(0o1777)
     signature = signature_of((pair.two / "uploads").stat())
-    with closing(StateDb(state_path)) as state:
+    with closing(StateDb(state_path(pair))) as state:
         state.update([(b"uploads", state.get(b"uploads")._replace(signature=signature))])
     pair.bridge.start()
     wait_until(lambda: (pair.one / "uploads").stat().st_mode & 0o7777 == 0o1777, TIMEOUT_S)
+
+
+def test_a_sticky_bit_that_was_not_applied_arrives(bridges):
+    """1.0 has recorded the version, without the bit in its state or on its disk."""
+    pair = DirectoryPair(bridges, {"uploads/a": "a"})
+    (pair.one / "uploads").chmod(0o1777)
+    wait_until(lambda: (pair.two / "uploads").stat().st_mode & 0o7777 == 0o1777, TIMEOUT_S)
+    round_trip(pair.one, pair.two, "recorded")
+    assert pair.bridge.stop() == 0
+    (pair.two / "uploads").chmod(0o777)
+    with closing(StateDb(state_path(pair))) as state:
+        record = state.get(b"uploads")
+        plain = record.local._replace(mode=0o777)
+        signature = signature_of((pair.two / "uploads").stat())
+        version = record.version._replace(body=plain)
+        state.update([(b"uploads", record._replace(version=version, local=plain, signature=signature))])
+    pair.bridge.start()
+    wait_until(lambda: (pair.two / "uploads").stat().st_mode & 0o7777 == 0o1777, TIMEOUT_S)
 
 
 def test_file_removed_while_ignored_is_not_deleted_elsewhere(bridges):
