@@ -62,7 +62,8 @@ class Pages:
     """
 
     def __init__(self, store: Store, span: FullKey, withholds: Callable[[FullKey], bool]) -> None:
-        self._store, self._span, self._withholds = store, span, withholds
+        self._store, self._span = store, span
+        self._withholds = withholds
         self._starts = [START]
         self._summaries: dict[Position, PageSummary] = {}
 
