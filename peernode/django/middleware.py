@@ -1,6 +1,5 @@
 """Lets a visitor read their own writes on any machine, by session tokens in cookies."""
 
-from contextlib import suppress
 from functools import cached_property
 from http import HTTPStatus
 from typing import Any
@@ -13,7 +12,7 @@ from django.utils.deprecation import MiddlewareMixin
 
 from ..client import Client, PeernodeError
 from .cache import Cache
-from .visit import TOKEN_WAIT_S, VISIT, Visit
+from .visit import TOKEN_WAIT_S, UNKNOWN_TOKEN, VISIT, Visit
 
 RECENT_COOKIE = "peernode_token"
 """Covers the visitor's last write. Every request waits briefly for it."""
@@ -58,17 +57,20 @@ class ReadYourWrites(MiddlewareMixin):
         # A token that is still awaited stays, because this node's token would not cover its writes.
         if (visit.has_written or request.method not in SAFE_METHODS) and not visit.is_behind:
             ages[RECENT_COOKIE] = RECENT_S
-        with suppress(PeernodeError):  # the work is done, so the request must not fail now
+        try:
             token = self._node.token() if ages else ""
-            for name, age_s in ages.items():
-                response.set_cookie(
-                    name,
-                    token,
-                    max_age=None if age_s == "" else age_s,
-                    path=settings.SESSION_COOKIE_PATH,
-                    domain=settings.SESSION_COOKIE_DOMAIN,
-                    secure=settings.SESSION_COOKIE_SECURE,
-                    httponly=True,
-                    samesite=settings.SESSION_COOKIE_SAMESITE,
-                )
+        except PeernodeError:  # the work is done, so the request must not fail now
+            token = UNKNOWN_TOKEN
+            ages.pop(RECENT_COOKIE, None)
+        for name, age_s in ages.items():
+            response.set_cookie(
+                name,
+                token,
+                max_age=None if age_s == "" else age_s,
+                path=settings.SESSION_COOKIE_PATH,
+                domain=settings.SESSION_COOKIE_DOMAIN,
+                secure=settings.SESSION_COOKIE_SECURE,
+                httponly=True,
+                samesite=settings.SESSION_COOKIE_SAMESITE,
+            )
         return response

@@ -11,7 +11,7 @@ from ..client import Client, PeernodeError
 from ..client.locations import patiently
 from ..responses import CaughtUp
 from .cache import Cache
-from .visit import TOKEN_WAIT_S, VISIT
+from .visit import TOKEN_WAIT_S, UNKNOWN_TOKEN, VISIT
 
 ENDED = ".ended"
 """The suffix of a key that marks a session as ended. A machine that is cut off may write the session itself again."""
@@ -61,14 +61,17 @@ class SessionStore(cache.SessionStore):
 
 def catch_up(node: Client, token: str) -> None:
     """Wait for the writes of a token. Raise `PeernodeError` if they may exist, but have not arrived."""
-    try:
-        node.token(after=token, wait=TOKEN_WAIT_S)
-    except PeernodeError as error:
-        # If this node has all that all members have, the writes are lost, or the token is from another cluster.
-        if error.retryable and (
-            (state := node.call("sync.wait", keyspaces=[]))["unreachable"] or is_behind(state)
-        ):
-            raise
+    if token != UNKNOWN_TOKEN:
+        try:
+            node.token(after=token, wait=TOKEN_WAIT_S)
+            return
+        except PeernodeError as error:
+            if not error.retryable:
+                return
+    # If this node has all that all members have, the writes are lost, or the token is from another cluster.
+    if (state := node.call("sync.wait", keyspaces=[]))["unreachable"] or is_behind(state):
+        text = "the session may be on a member whose writes have not arrived"
+        raise PeernodeError(text, code="unavailable", retryable=True)
 
 
 def is_behind(state: CaughtUp) -> bool:

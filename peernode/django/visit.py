@@ -4,6 +4,8 @@ from contextvars import ContextVar
 from dataclasses import dataclass
 
 TOKEN_WAIT_S = 0.25
+UNKNOWN_TOKEN = "unknown"
+"""Stands for the token of a session whose daemon failed before it gave one. Any member may hold that session."""
 
 
 @dataclass

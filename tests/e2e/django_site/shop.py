@@ -2,6 +2,7 @@
 
 import os
 import re
+import signal
 import sys
 from pathlib import Path
 from wsgiref.simple_server import make_server
@@ -15,7 +16,7 @@ SETTINGS = {
     "ALLOWED_HOSTS": ["*"],
     "ROOT_URLCONF": "shop",
     "INSTALLED_APPS": [],
-    "MIDDLEWARE": ["django.contrib.sessions.middleware.SessionMiddleware"],
+    "MIDDLEWARE": ["shop.killing", "django.contrib.sessions.middleware.SessionMiddleware"],
 }
 if not settings.configured:
     if redis := os.environ.get("REDIS_URL"):
@@ -36,6 +37,18 @@ from django.http import HttpResponse  # noqa: E402
 from django.tasks import task  # noqa: E402
 from django.urls import path  # noqa: E402
 from django.views.decorators.cache import cache_page  # noqa: E402
+
+
+def killing(get_response):
+    """A middleware that kills the process in `?kill=PID` once the session is saved."""
+
+    def respond(request):
+        response = get_response(request)
+        if pid := int(request.GET.get("kill", 0)):
+            os.kill(pid, signal.SIGKILL)
+        return response
+
+    return respond
 
 
 def log_in(request, name):

@@ -136,6 +136,27 @@ def test_no_outage_logs_a_visitor_out(members):
     wait_until(lambda: stolen.get(b, "/user") == stolen.get(a, "/user") == b"anonymous")
 
 
+@pytest.mark.parametrize("has_earlier_token", [False, True])
+def test_a_daemon_that_dies_during_a_login_logs_no_visitor_out(members, has_earlier_token):
+    """It has stored the session, and has neither replicated it nor given a token that covers it."""
+    a, b, c = members
+    visitor = Visitor()
+    if has_earlier_token:
+        assert visitor.get(a, "/visit") == visitor.get(b, "/user") == b"anonymous"
+    cut(b, a, c)
+    for member in (a, c):
+        cut(member, b)
+    assert visitor.get(b, f"/login/ada?kill={b.pid}") == b"ada"
+    b.kill()
+    try:
+        assert visitor.get(a, "/user") == 503
+    finally:
+        b.start(listen=b.address)
+        for member in members:
+            cut(member)
+    wait_until(lambda: visitor.get(a, "/user") == b"ada")
+
+
 def test_a_token_of_another_cluster_locks_no_visitor_out(members, daemons):
     """All members confirm that the session does not exist."""
     visitor = Visitor()
