@@ -69,7 +69,7 @@ def test_nothing_says_synced_while_a_node_lacks_a_blob(machines):
             wait_until(lambda: missing_on(writer, "video") == missing_on(lacking, "video") == ["n1"])
             table = command("sync", "status").stdout
             assert "this node is receiving: 0 bytes of 512.0 KiB (0 %), 512.0 KiB remaining" in table
-            assert "in sync" not in table
+            assert "in sync" not in table.replace("not in sync: ", "")
             wait_until(lambda: "cannot fetch 512.0 KiB" in command("doctor").stdout)
         machines.wait_until_in_sync(*NODES)
         wait_until(
