@@ -1,15 +1,17 @@
-"""Runs `redis-benchmark` alternately against a node and against a real Redis.
+"""Runs `redis-benchmark` alternately against a node, a real Redis, and Valkey if it is installed.
 
     python -m tests.bench.redis_benchmark --rounds 5
 
-Both acknowledge a write only once it is on disk. Redis runs with `appendfsync always` for that.
+All acknowledge a write only once it is on disk. Redis and Valkey run with `appendfsync always` for that.
 """
 
 import argparse
 import csv
 import os
+import shutil
 import subprocess
 import tempfile
+from contextlib import ExitStack
 from pathlib import Path
 
 from ..e2e.harness.daemons import daemons_in
@@ -18,6 +20,7 @@ from .results import Table, sound_rounds
 
 DURABLE = ("--save", "", "--appendonly", "yes", "--appendfsync", "always")
 OURS, THEIRS = "peernode", "Redis"
+VALKEY = "valkey-server"
 RANDOM_KEYS = ("-c", "50", "-P", "16", "-r", "100000")
 """redis-benchmark options that spread requests over 100,000 keys. Without `-r` it uses a single key."""
 CASES = {
@@ -41,13 +44,13 @@ def requests_per_s(port: int, options: tuple[str, ...], requests: int) -> float:
     return float(row[1])
 
 
-def measure(ours: int, theirs: int, rounds: int, *, share: float = 1.0) -> Table:
-    """Benchmark the servers on both ports alternately. `share` scales the number of requests."""
+def measure(ports: dict[str, int], rounds: int, *, share: float = 1.0) -> Table:
+    """Benchmark the named servers in turn. `share` scales the number of requests."""
     table = Table("Redis clients", "a second")
     for _ in sound_rounds(rounds, table.rows.values()):
         for label, (options, requests, aim) in CASES.items():
             row = table.row(label, aim)
-            for server, port in ((OURS, ours), (THEIRS, theirs)):
+            for server, port in ports.items():
                 row.add("a second", server, requests_per_s(port, options, max(100, int(requests * share))))
     return table
 
@@ -61,13 +64,17 @@ def main() -> None:
     with (
         tempfile.TemporaryDirectory() as home,
         daemons_in(Path(home)) as daemons,
-        real_redis(Path(home), *DURABLE) as theirs,
+        ExitStack() as servers,
     ):
-        ours = free_port()
-        daemons("a").start("--redis", str(ours))
+        ports = {OURS: free_port()}
+        daemons("a").start("--redis", str(ports[OURS]))
+        ports[THEIRS] = servers.enter_context(real_redis(Path(home), *DURABLE))
+        if shutil.which(VALKEY):
+            directory = Path(tempfile.mkdtemp(dir=home))
+            ports["Valkey"] = servers.enter_context(real_redis(directory, *DURABLE, program=VALKEY))
         before = os.getloadavg()[0]
-        table = measure(ours, theirs, args.rounds)
-    print(table.markdown((OURS, THEIRS)))
+        table = measure(ports, args.rounds)
+    print(table.markdown(list(ports)))
     print(f"Load before: {before:.1f}, behind: {os.getloadavg()[0]:.1f}.")
 
 

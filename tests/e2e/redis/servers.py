@@ -39,11 +39,11 @@ def require_program(program: str, package: str = "redis") -> str:
 
 
 @contextmanager
-def real_redis(directory: Path, *options: str) -> Iterator[int]:
+def real_redis(directory: Path, *options: str, program: str = "redis-server") -> Iterator[int]:
     """Run a Redis server and yield its port. Persistence is disabled unless `options` are given."""
     port = free_port()
     command = [
-        require_program("redis-server"),
+        require_program(program),
         "--port",
         str(port),
         "--bind",
