@@ -13,7 +13,6 @@ from ..admin.method_needs import METHOD_NEEDS, needs_of
 from ..api.access.control import ACCESS
 from ..api.api import Api
 from ..api.call_shares import CALL_SHARES, METHODS_WITH_SHARES
-from ..api.data.incr_touch import KvTouch
 from ..api.data.kv import KvPut
 from ..api.data.put_buffer import PutBuffer
 from ..api.rpc_types import Params, Responder
@@ -22,7 +21,7 @@ from ..api.subscriptions import NotificationSink
 from ..features.access.admin_calls import audited, is_administrative
 from ..features.access.user_requests import responder_for, with_private_request_id
 from ..features.conditional_params import ConditionalParams
-from ..features.conditions.methods import in_turn, with_decider
+from ..features.conditions.methods import KeyedWrite, in_turn, with_decider
 from ..features.history.writes import with_history
 from ..features.key_order import KEY_ORDER
 from ..features.sharding.methods import with_shards
@@ -67,7 +66,7 @@ def load_method(name: str) -> MethodHandler:
     sharded = None if spec.token_param is None else with_shards(name, function)
     if "history" in params_type.__struct_fields__:
         function, sharded = with_history(function), sharded and with_history(sharded)
-    if issubclass(params_type, ConditionalParams | KvTouch):
+    if issubclass(params_type, KeyedWrite):
         function, sharded = in_turn(function), sharded and in_turn(sharded)
     handler = function if spec.token_param is None else with_session(function, spec, sharded)
     if name == "kv.watch":

@@ -9,6 +9,8 @@ from peernode.protocol.features.conditions.inputs import DecideHere
 
 from ...api.access.forwarding import caller_of
 from ...api.api import Api
+from ...api.data.collections import KvPutMembers
+from ...api.data.conflicts import KvResolve
 from ...api.data.incr_touch import KvTouch
 from ...api.data.kv import KvDelete, KvMput, KvPut
 from ...api.rpc_types import Responder
@@ -21,6 +23,9 @@ from ..key_order import must_wait
 from ..sharding.routing import ROUTER
 from ..sharding.services import ServiceCall
 from .service import decide
+
+KeyedWrite = ConditionalParams | KvTouch | KvPutMembers | KvResolve
+"""The parameters of the RPC methods that write the keys that they name."""
 
 
 def with_decider(name: str, local: MethodFunction) -> MethodFunction:
@@ -66,9 +71,7 @@ def with_decider(name: str, local: MethodFunction) -> MethodFunction:
 def in_turn(write: MethodFunction) -> MethodFunction:
     """Return the form of an RPC method that takes turns with this node's conditional writes (key_order.py)."""
 
-    def method(
-        api: Api, params: ConditionalParams | KvTouch, respond: Responder[Any], sink: NotificationSink
-    ) -> None:
+    def method(api: Api, params: KeyedWrite, respond: Responder[Any], sink: NotificationSink) -> None:
         retry = partial(method, api, params, respond, sink)
         has_condition = isinstance(params, ConditionalParams) and is_conditional(params)
         is_ephemeral = (
@@ -80,7 +83,7 @@ def in_turn(write: MethodFunction) -> MethodFunction:
     return method
 
 
-def keys_of(params: ConditionalParams | KvTouch) -> list[bytes]:
+def keys_of(params: KeyedWrite) -> list[bytes]:
     return [item.key for item in params.items] if isinstance(params, KvMput) else [params.key]
 
 

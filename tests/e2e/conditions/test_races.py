@@ -2,6 +2,7 @@
 
 import http.client
 import socket
+import time
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, closing
@@ -187,16 +188,17 @@ def delete_prefix(history, node, _, key):
     node.call("kv.delete_prefix", prefix=key, keyspace="redis", history=history)
 
 
+def put_expiring_field(node, _, key):
+    field = {"name": "f", "value": "1", "expires_ms": int(time.time() + 600) * 1000}
+    node.call("kv.put_members", key=key, keyspace="redis", type="hash", members=[field])
+
+
 HAS_NO_TTL = "TTL KEY", b":-1\r\n"
+COUNTS_IN_A_FIELD = "HINCRBY KEY f 1", "HTTL KEY FIELDS 1 f", b"*1\r\n:-1\r\n", "HSET KEY f 1"
 OVERLAPS = {
     "expire": Overlap("EXPIRE KEY 600", "APPEND KEY 0", *HAS_NO_TTL),
-    "hexpire": Overlap(
-        "HEXPIRE KEY 600 FIELDS 1 f",
-        "HINCRBY KEY f 1",
-        "HTTL KEY FIELDS 1 f",
-        b"*1\r\n:-1\r\n",
-        "HSET KEY f 1",
-    ),
+    "hexpire": Overlap("HEXPIRE KEY 600 FIELDS 1 f", *COUNTS_IN_A_FIELD),
+    "put-members": Overlap(put_expiring_field, *COUNTS_IN_A_FIELD),
     "set": Overlap("SET KEY 2"),
     "del": Overlap("DEL KEY"),
     "put": Overlap(put),
