@@ -61,6 +61,12 @@ def keyspace() -> None:
     help="Store the keys only on members with this tag. All given tags must match; "
     "zone=a,b accepts either value.",
 )
+@click.option(
+    "--force",
+    is_flag=True,
+    help="With --on, create it although a member does not answer. Until that member is back, "
+    "all members store what its clients write to NAME.",
+)
 def create(
     context: Context,
     *,
@@ -70,6 +76,7 @@ def create(
     shards: int | None,
     replicas: int | None,
     on: tuple[str, ...],
+    force: bool,
 ) -> None:
     """Create a keyspace on every node.
 
@@ -99,7 +106,7 @@ def create(
     voter_names = None if voters is None else argument_parsers.split_list(voters)
     with context.connect() as node:
         info = node.create_keyspace(
-            name, policy, voters=voter_names, shards=shards, replicas=replicas, on=on or None
+            name, policy, voters=voter_names, shards=shards, replicas=replicas, on=on or None, force=force
         )
     outcome = "created" if info["created"] else "already exists:"
     voters_note = f", voters {voters_text(info)}" if info["voters"] else ""

@@ -98,6 +98,7 @@ class ClusterCalls:
         shards: int | None = None,
         replicas: int | None = None,
         on: str | Iterable[str] | Mapping[str, str] | None = None,
+        force: bool = False,
     ) -> RpcRequest[Keyspace]:
         """Create a keyspace and return its description.
 
@@ -106,11 +107,12 @@ class ClusterCalls:
         are chosen automatically. In the result, `created` is False if the keyspace already existed.
 
         Any of `shards` (default 1), `replicas` (default 3) and `on` makes the keyspace sharded. `on` restricts it
-        to the members that match all given tag rules, such as "zone=eu", or "zone=a,b" for either value.
+        to the members that match all given tag rules, such as "zone=eu", or "zone=a,b" for either value. The call
+        then fails with `unavailable` while a member does not answer, unless `force` is set.
         """
         voter_list = None if voters is None else list(voters)
         rules = on if on is None or isinstance(on, str) else dict(on) if isinstance(on, Mapping) else list(on)
-        params = {"name": name, "policy": policy, "voters": voter_list}
+        params = {"name": name, "policy": policy, "voters": voter_list, "force": force or None}
         return RpcRequest(
             "keyspace.create", {**params, "shards": shards, "replicas": replicas, "on": rules}, without_token
         )

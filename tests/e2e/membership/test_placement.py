@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-from peernode.client import Client, NotAllowed
+from peernode.client import Client, NotAllowed, PeernodeError
 
 from ...waiting import wait_until
 from ..harness.daemons import Daemons, cut
@@ -79,6 +79,35 @@ def test_keys_written_by_an_uninformed_member_are_reported(daemons: Daemons) -> 
         )
         assert found is not None
         assert [it.key for it in on_a.scan(keyspace=found[1])] == [b"k"]
+
+
+@pytest.mark.parametrize("absence", ["cut off", "stopped", "killed"])
+def test_keyspace_for_certain_members_needs_all_members(daemons: Daemons, absence: str) -> None:
+    """A member that missed the definition would spread its writes to all members, so creation is refused."""
+    a, b = daemons.start("ab", may_be_cut=True)
+    daemons.await_links()
+    with a.connect() as node:
+        node.set_tags({"zone": "eu"})
+        assert node.create_keyspace("early", replicas=1, on="zone=eu")["created"]
+        {"cut off": lambda: (cut(a, b), cut(b, a)), "stopped": b.terminate, "killed": b.kill}[absence]()
+        with pytest.raises(PeernodeError, match="no answer from b") as refusal:
+            node.create_keyspace("people", replicas=1, on="zone=eu")
+        assert refusal.value.code == "unavailable"
+        assert "people" not in [it["name"] for it in node.keyspaces()]
+        assert not node.create_keyspace("early", replicas=1, on="zone=eu")["created"]
+    forced = daemons.command("--node", "a", "keyspace", "create", "people", "--on", "zone=eu", "--force")
+    assert (forced.returncode, "not confirmed by b" in forced.stderr) == (0, True)
+
+
+def test_a_member_that_has_departed_prevents_no_keyspace(daemons: Daemons) -> None:
+    """A member that has run `leave` is still listed, but is not expected back."""
+    a, b = daemons.start("ab")
+    daemons.await_links()
+    assert daemons.command("--node", "b", "leave").returncode == 0
+    wait_until(lambda: a.state_of(b.name) == "left")
+    with a.connect() as node:
+        node.set_tags({"zone": "eu"})
+        assert node.create_keyspace("people", replicas=1, on="zone=eu")["created"]
 
 
 def test_a_lost_shard_is_diagnosed_and_restarted_by_force(daemons: Daemons) -> None:
