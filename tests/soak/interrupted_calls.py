@@ -17,6 +17,7 @@ from itertools import count
 from pathlib import Path
 from random import Random
 from tempfile import TemporaryDirectory
+from traceback import walk_stack
 from types import FrameType
 
 import anyio
@@ -59,11 +60,16 @@ class Alarm:
             )
 
     def _on_signal(self, _: int, frame: FrameType | None) -> None:
-        if self._is_armed and frame is not None and self._may_interrupt(frame):
+        if self._is_armed and frame is not None and self._may_interrupt(frame) and not is_finalizing(frame):
             self._is_armed = False
             self.count += 1
             self._raised = self._random.choice(RAISED)()
             raise self._raised
+
+
+def is_finalizing(frame: FrameType) -> bool:
+    """Return whether `frame` runs inside a `__del__` method, whose exceptions the interpreter prints and drops."""
+    return any(caller.f_code.co_name == "__del__" for caller, _ in walk_stack(frame))
 
 
 def is_in_peernode(frame: FrameType) -> bool:
