@@ -2,6 +2,10 @@
 
 import json
 
+import pytest
+
+from peernode import PeernodeError
+
 from ...waiting import wait_until
 from ..harness.daemons import Daemon, Daemons
 from ..harness.patched_daemon import patched
@@ -69,6 +73,22 @@ def test_a_dead_member_is_a_problem_until_it_returns_or_is_forgotten(daemons: Da
     assert daemons.command("forget", "c", "--node", "a").returncode == 0
     for daemon in (a, b):
         await_reported(daemon)
+
+
+def test_a_dropped_member_prevents_a_keyspace_with_tag_rules(daemons: Daemons) -> None:
+    """The member may be running offline, and would spread its writes to all members when it returns."""
+    a, b = daemons.start("ab")
+    b.kill()
+    await_away(a, "b")
+    let_a_day_pass(a)
+    await_dropped(a, "b")
+    with a.connect() as node:
+        node.set_tags({"zone": "eu"})
+        with pytest.raises(PeernodeError, match="no answer from b"):
+            node.create_keyspace("people", replicas=1, on="zone=eu")
+        assert node.create_keyspace("forced", replicas=1, on="zone=eu", force=True)["unconfirmed"] == ["b"]
+        assert daemons.command("forget", "b", "--node", "a").returncode == 0
+        assert node.create_keyspace("people", replicas=1, on="zone=eu")["unconfirmed"] == []
 
 
 def test_a_member_that_has_stopped_or_left_is_no_problem(daemons: Daemons) -> None:
