@@ -231,12 +231,14 @@ def test_decision_undoes_no_plain_write_of_the_same_node(shared, role, case):
         for key in (f"{name}/{case}/{number:02}" for number in range(ROUNDS)):
             ask(second, setup, key)
             repeating = pool.submit(repeat, key, is_done := Event())
-            ask(second, repeated, key)
-            if callable(plain):
-                plain(shared.client(name), second, key)
-            else:
-                ask(second, plain, key)
-            is_done.set()
+            try:
+                ask(second, repeated, key)
+                if callable(plain):
+                    plain(shared.client(name), second, key)
+                else:
+                    ask(second, plain, key)
+            finally:
+                is_done.set()
             repeating.result()
             assert ask(second, question, key) != lost
 
