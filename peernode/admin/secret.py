@@ -5,6 +5,7 @@ from contextlib import suppress
 from typing import TypedDict, cast
 
 from peernode.protocol.errors import RequestError
+from peernode.protocol.features.claims.wording import short_list
 from peernode.protocol.kv.keyspace_admin import ID_CHARS_MIN
 from peernode.protocol.membership.table import MemberState
 from peernode.protocol.types import NodeId, node_text, parse_node_id
@@ -12,6 +13,7 @@ from peernode.protocol.types import NodeId, node_text, parse_node_id
 from ..api.api import Api
 from ..api.rpc_types import Params, Responder
 from ..features.access.user import WaitMs
+from ..features.surveys import dropped_names
 from ..limits import USER_CHANGE_WAIT_MS
 from .membership_changes import apply_revocations, sign
 
@@ -137,12 +139,12 @@ def find_secret(api: Api, text: str) -> NodeId | RequestError:
 def check_all_reachable(api: Api) -> RequestError | None:
     """Return an error if a member is unreachable, because nodes that only it has met would lose their membership."""
     absent = (member for member in api.node.members.values() if member.state is not MemberState.ALIVE)
-    names = sorted(api.node.label_of(member.node) for member in absent if api.node.may_serve(member))
-    if not names:
+    listed = [api.node.label_of(member.node) for member in absent if api.node.may_serve(member)]
+    if not (names := sorted(listed + dropped_names(api))):
         return None
     return RequestError(
         "unavailable",
-        f"cannot retire the secret while members are unreachable: {', '.join(names)}; "
+        f"cannot retire the secret while members are unreachable: {short_list(names)}; "
         "new nodes that only they have met would lose their membership",
         "wait until they are back, remove lost ones with `peernode forget NAME`, or add --force",
     )

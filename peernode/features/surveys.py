@@ -8,6 +8,7 @@ import trio
 from peernode.protocol.errors import Outcome
 from peernode.protocol.features.claims.stopping import OwnReports, StopVerdict
 from peernode.protocol.features.claims.survey import Survey, SurveyStores
+from peernode.protocol.lifecycle.roster import RosterEntry
 from peernode.protocol.membership.table import MemberState
 from peernode.protocol.types import NodeId
 
@@ -67,11 +68,25 @@ async def surveyed_stop_verdict(api: Api, own: OwnReports) -> StopVerdict:
 
 def unreachable_names(api: Api, survey: Survey) -> list[str]:
     """Name the members that did not answer, except those that have departed, or were revoked or replaced."""
-    return [
-        api.node.label_of(node)
-        for node in api.node.claims.unreached_members(survey)
-        if api.node.may_serve(api.node.members[node])
-    ]
+    listed = (api.node.members[node] for node in api.node.claims.unreached_members(survey))
+    names = [api.node.label_of(member.node) for member in listed if api.node.may_serve(member)]
+    return sorted(names + dropped_names(api))
+
+
+def dropped_members(api: Api) -> dict[NodeId, RosterEntry]:
+    """Return the members that are expected back, but have been away so long that the member list has dropped them.
+
+    Such a member may be running offline. No survey asks it, so a claim about all members must account for it.
+    """
+    return {
+        node: attendance.entry
+        for node, attendance in api.node.attendance(api.now()).items()
+        if node != api.node.node_id and node not in api.node.members
+    }
+
+
+def dropped_names(api: Api) -> list[str]:
+    return sorted(entry.name for entry in dropped_members(api).values())
 
 
 def unconfirmed_peers(api: Api) -> set[NodeId]:

@@ -15,7 +15,7 @@ from peernode.protocol.features.claims.survey import Survey
 from peernode.protocol.features.claims.wording import short_list
 from peernode.protocol.kv.conflicts.siblings import MergedEntry
 from peernode.protocol.kv.keyspace_admin import ID_CHARS_MIN
-from peernode.protocol.lifecycle.roster import Attendance
+from peernode.protocol.lifecycle.roster import Attendance, RosterEntry
 from peernode.protocol.membership.table import Member, MemberState
 from peernode.protocol.replica.entry import PackedCollectionEntry
 from peernode.protocol.types import NodeId, node_text
@@ -25,6 +25,7 @@ from ...api.callbacks import result_of
 from ...api.findings import problem
 from ...features.sharding.local_shards import LagTotals
 from ...features.surveys import (
+    dropped_members,
     metered_names,
     survey_stores,
     surveyed_stop_verdict,
@@ -70,23 +71,17 @@ class MemberClaims(NodeClaims):
     def findings(self) -> Iterator[NodeFinding]:
         if self.is_cut_off():
             yield problem("members", f"{self._node.config.name} alone", ISOLATED, is_public=True)
-        yield from self._dropped_members()
+        yield from self._dropped_member_findings()
         for keyspace, key in self._node.crowded_counters(self._api.now()):
             counter = f"the counter {key.decode(errors='backslashreplace')!r} in the keyspace {keyspace!r}"
             remedy = "use one counter for each site or each month, and then delete this one"
             text = f"{counter} is at least half full, and will refuse the increments of leaves: {remedy}"
             yield problem("keyspaces", counter, text)
 
-    def _dropped_members(self) -> Iterator[NodeFinding]:
+    def _dropped_member_findings(self) -> Iterator[NodeFinding]:
         """Report the dead members that the member list has dropped, but the roster still expects back."""
-        roster = {node: row.entry for node, row in self._node.attendance(self._api.now()).items()}
-        names = Counter(entry.name for entry in roster.values())
-        listed = {self._node.node_id, *self._node.members}
-        dead = sorted(
-            (entry.name, node)
-            for node, entry in roster.items()
-            if not (node in listed or entry.has_stopped or entry.is_outdated)
-        )
+        names = Counter(row.entry.name for row in self._node.attendance(self._api.now()).values())
+        dead = sorted((entry.name, node) for node, entry in self._dead_dropped_members().items())
         for name, node in dead[:DROPPED_NAMED_MAX]:
             if names[name] == 1:
                 about = name
@@ -104,6 +99,10 @@ class MemberClaims(NodeClaims):
             yield problem(
                 "members", text, text, "to list them, run: peernode members --away 1m", is_public=True
             )
+
+    def _dead_dropped_members(self) -> dict[NodeId, RosterEntry]:
+        dropped = dropped_members(self._api).items()
+        return {node: entry for node, entry in dropped if not (entry.has_stopped or entry.is_outdated)}
 
     def completeness(self) -> tuple[str, str]:
         waiting = self._node.claims.first_sync_error
@@ -172,6 +171,8 @@ class MemberClaims(NodeClaims):
 
     def _comparison(self, survey: Survey, unasked: set[NodeId]) -> Comparison:
         in_shards, reasons = LagTotals(self._api), self._node.claims.sync_problems(survey)
+        if dead := sorted(entry.name for entry in self._dead_dropped_members().values()):
+            reasons.append(f"no report from {short_list(dead)}, which may have other writes")
         unlinked = {*survey.unreached} & {*self._node.indirect_peers}
         uncompared = unlinked | (unconfirmed_peers(self._api) & unasked)
         peers: dict[NodeId | None, SyncPeer] = {

@@ -15,6 +15,8 @@ from peernode.protocol.lifecycle import removal
 removal.DEPARTED_KEPT_MS = 0
 removal.SCAN_INTERVAL_S = 0.2
 """)
+UNKNOWN_ID = "b" * 51 + "a"
+REMOVALS = (("user.remove", "app"), ("cluster.revoke", UNKNOWN_ID))
 
 
 def let_a_day_pass(daemon: Daemon) -> None:
@@ -91,6 +93,37 @@ def test_a_dropped_member_prevents_a_keyspace_with_tag_rules(daemons: Daemons) -
         assert node.create_keyspace("people", replicas=1, on="zone=eu")["unconfirmed"] == []
 
 
+def test_claims_about_all_members_count_a_dropped_one(daemons: Daemons, tmp_path) -> None:
+    """The member may be running offline, with writes of its own, removed users, and nodes that only it has met."""
+    a, b = daemons.start("ab")
+    b.kill()
+    await_away(a, "b")
+    let_a_day_pass(a)
+    await_dropped(a, "b")
+
+    def backup_notes(name):
+        done = daemons.command("backup", str(tmp_path / name), "--node", "a", "--json")
+        assert done.returncode == 0, done.stderr
+        return json.loads(done.stdout).get("unreachable")
+
+    with a.connect() as node:
+        status = node.call("sync.status")
+        assert not status["in_sync"]
+        assert status["reasons"] == ["no report from b, which may have other writes"]
+        assert backup_notes("before") == ["b"]
+        with pytest.raises(PeernodeError, match="members are unreachable: b"):
+            node.call("secret.retire", id=UNKNOWN_ID)
+        node.call("user.add", name="app")
+        for method, name in REMOVALS:
+            with pytest.raises(PeernodeError, match=r"not confirmed .* by: b"):
+                node.call(method, name=name, wait_ms=20)
+        assert daemons.command("forget", "b", "--node", "a").returncode == 0
+        assert node.call("sync.status")["in_sync"]
+        assert backup_notes("after") is None
+        for method, name in REMOVALS:
+            node.call(method, name=name, wait_ms=20)
+
+
 def test_a_member_that_has_stopped_or_left_is_no_problem(daemons: Daemons) -> None:
     """That also holds on b, which is off meanwhile, and so never learns how c has ended."""
     a, b, c, _ = daemons.start("abcd")
@@ -104,3 +137,5 @@ def test_a_member_that_has_stopped_or_left_is_no_problem(daemons: Daemons) -> No
     await_dropped(b, "c", "d")
     for daemon in (a, b):
         await_reported(daemon)
+    with a.connect() as node:
+        wait_until(lambda: node.call("sync.status")["in_sync"], what="a and b to be in sync")
