@@ -1,6 +1,6 @@
 """Measures the latency and CPU use of the file and SQL bridges on a local three-node cluster.
 
-python -m tests.bench.bridges keep|sync|files
+python -m tests.bench.bridges keep|keep-rollback|sync|files
 """
 
 import argparse
@@ -11,6 +11,7 @@ import tempfile
 import time
 from collections.abc import Callable
 from contextlib import ExitStack, closing
+from functools import partial
 from pathlib import Path
 from random import Random
 from statistics import median
@@ -82,7 +83,7 @@ def report_changes(subjects: list[SqlSetup]) -> None:
         )
 
 
-def keep(bridges: Bridges, megabytes: int) -> SqlSetup:
+def keep(bridges: Bridges, megabytes: int, *, has_wal: bool = True) -> SqlSetup:
     """Start `sql keep` on a database of the given size, whose pages compress to about half."""
     paths = [bridges.directory / node / "app.db" for node in NODES]
     write(
@@ -90,8 +91,9 @@ def keep(bridges: Bridges, megabytes: int) -> SqlSetup:
         "CREATE TABLE t (id integer PRIMARY KEY, n, pad); WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1"
         f" FROM n WHERE i < {megabytes * 1000}) INSERT INTO t SELECT i, 0, hex(randomblob(490)) FROM n",
     )
-    APPLICATIONS.append(application := sqlite3.connect(paths[0]))
-    application.executescript("PRAGMA journal_mode=WAL; PRAGMA schema_version")
+    if has_wal:
+        APPLICATIONS.append(application := sqlite3.connect(paths[0]))
+        application.executescript("PRAGMA journal_mode=WAL; PRAGMA schema_version")
     for node, path in zip(NODES, paths, strict=True):
         bridges.start(node, "sql", "keep", path)
     first_s = seconds_until(lambda: all("copy of n1's" in it.output for it in bridges.all[1:]), 0.1)
@@ -175,7 +177,12 @@ def files(bridges: Bridges, thousands: int) -> None:
     report_idle_cpu(bridges)
 
 
-KINDS = {"keep": (keep, [10, 1000]), "sync": (sync, [2, 20]), "files": (files, [10])}
+KINDS = {
+    "keep": (keep, [10, 1000]),
+    "keep-rollback": (partial(keep, has_wal=False), [5, 50]),
+    "sync": (sync, [2, 20]),
+    "files": (files, [10]),
+}
 
 
 def main() -> None:
@@ -199,7 +206,7 @@ def main() -> None:
         for subject in subjects:
             print(subject.name)
             report_idle_cpu(subject.bridges)
-            if measure is keep:
+            if options.kind.startswith("keep"):
                 report_failovers(subject.bridges)
 
 

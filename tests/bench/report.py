@@ -41,6 +41,7 @@ BENCHMARKS = (
     "tests.bench.join",
     "tests.bench.sharding --nodes 3 6 --rounds 3",
     "tests.bench.bridges keep 1000",
+    "tests.bench.bridges keep-rollback 50",
     "tests.bench.sender",
     "tests.bench.bridges sync 20",
     "tests.bench.bridges files 10",
