@@ -34,6 +34,8 @@ class KeyOrder:
     def __init__(self) -> None:
         self.undecided: dict[bytes, int] = {}
         """For each key, the number of this node's conditional writes that have no response yet."""
+        self.starting_count = 0
+        """How many of them wait for the node's start. Later ones must queue behind these."""
         self._waiting: dict[bytes, Waiting] = {}
 
     def begin(self, keys: Iterable[bytes]) -> None:

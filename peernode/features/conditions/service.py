@@ -18,7 +18,7 @@ from peernode.protocol.features.conditions.inputs import (
     ProposalSettled,
 )
 from peernode.protocol.features.conditions.messages import Fate
-from peernode.protocol.inputs import WaitUntilDurable
+from peernode.protocol.inputs import WaitUntilDurable, WaitUntilWritable
 from peernode.protocol.limits import BATCH_BYTES_MAX
 from peernode.protocol.wire.fields import Head
 
@@ -46,7 +46,10 @@ def start(api: Api) -> None:
 def decide(
     api: Api, call: ServiceCall, keys: list[bytes], mode: ConditionMode, on_decided: OnDecided
 ) -> None:
-    """Have the decider run a service on its root store. This node's plain writes of `keys` wait for the outcome."""
+    """Have the decider run a service on its root store. This node's plain writes of `keys` wait for the outcome.
+
+    Earlier writes that still wait for the node's start are made first, so that the decider sees them.
+    """
     order = KEY_ORDER.get(api)
 
     def on_outcome(outcome: Outcome) -> None:
@@ -56,13 +59,24 @@ def decide(
         else:
             on_decided(outcome, None)
 
+    def on_writable(outcome: Outcome) -> None:
+        order.starting_count -= 1
+        if isinstance(outcome, RequestError):
+            on_outcome(outcome)
+        else:
+            api.dispatch(request)
+
     try:
-        body = msgspec.msgpack.encode(call)
+        request = Decide(on_outcome, msgspec.msgpack.encode(call), mode, call.is_write)
     except OverflowError, UnicodeError:
         on_decided(UNENCODABLE, None)
+        return
+    order.begin(keys)
+    if order.starting_count or api.node.root_store.queues_writes:
+        order.starting_count += 1
+        api.dispatch(WaitUntilWritable(on_writable))
     else:
-        order.begin(keys)
-        api.dispatch(Decide(on_outcome, body, mode, call.is_write))
+        api.dispatch(request)
 
 
 class Execution:

@@ -1,16 +1,22 @@
 """What conditional requests do while members restart, crash or are cut off."""
 
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from threading import Event
 
 import pytest
 
 from peernode import PeernodeError
 
+from ...waiting import wait_until
+from ..harness.patched_daemon import patched
 from .conftest import Nodes
 
 OK = b"+OK\r\n"
+SLOW_START = patched("""
+from peernode.protocol.recovery import write_gate
+write_gate.LAST_REPORTS_S = 2.0
+""")
 
 
 @contextmanager
@@ -154,3 +160,28 @@ def test_unconfirmed_writes_do_not_apply_late(three):
                 b"*1\r\n$6\r\nsecond\r\n",
                 b"$1\r\n4\r\n",
             ]
+
+
+def accepts_clients(daemon):
+    with suppress(PeernodeError), daemon.connect():
+        return True
+
+
+def test_condition_sees_an_earlier_write_that_waits_for_the_start(daemons):
+    """A member that has just started queues plain writes, here until it gives up on the clock of a stopped member."""
+    members = {daemon.name: daemon for daemon in daemons.start("abcd")}
+    with members["a"].connect() as node:
+        wait_until(lambda: node.status()["conditions"]["backup"], what="a decider and its backup")
+        roles = node.status()["conditions"]
+    restarted, killed = (
+        it for name, it in members.items() if name not in (roles["decider"], roles["backup"])
+    )
+    killed.kill()
+    assert restarted.terminate() == 0
+    restarted.launch(prefix=SLOW_START)
+    wait_until(lambda: accepts_clients(restarted))
+    with restarted.connect() as node:
+        write = {"key": "k", "value": "1"}
+        plain, conditional = node.call_many([("kv.put", write), ("kv.put", write | {"if_absent": True})])
+    assert "version" in plain
+    assert isinstance(conditional, PeernodeError) and conditional.code == "exists"
