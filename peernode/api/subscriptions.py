@@ -105,6 +105,8 @@ class NotificationSink:
 
         A request removes its item when it ends.
         """
+        self.key_queues: dict[tuple[str, bytes], Any] = {}
+        """By keyspace and key, the requests that later ones must not overtake (features/request_order.py)."""
         self.account: Account | None = None
         """The memory of a connection that can hold more than one request or subscription."""
 

@@ -7,7 +7,7 @@ from peernode.protocol.config import ConditionMode
 from ..api.api import Api
 from ..api.data.incr_touch import KvIncr
 from ..api.data.kv import KvDelete, KvMput, KvPut
-from ..api.rpc_types import Responder
+from ..api.rpc_types import KeyParams, Responder
 
 ConditionalParams = KvPut | KvDelete | KvMput | KvIncr
 """The parameters of the methods that can depend on the stored data."""
@@ -20,6 +20,10 @@ def is_conditional(params: ConditionalParams) -> bool:
     if isinstance(params, KvDelete):
         return params.if_version is not None
     return params.if_absent if isinstance(params, KvMput) else params.decide is not None
+
+
+def keys_of(params: KeyParams | KvMput) -> list[bytes]:
+    return [item.key for item in params.items] if isinstance(params, KvMput) else [params.key]
 
 
 def mode_of(api: Api, keyspace: str, params: ConditionalParams | None = None) -> ConditionMode:

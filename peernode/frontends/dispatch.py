@@ -1,6 +1,7 @@
 """Dispatches an RPC request to its method in `METHOD_TABLE`, after checking permissions and parameters."""
 
 from collections.abc import Callable
+from functools import partial
 from importlib import import_module
 from typing import Any
 
@@ -13,7 +14,7 @@ from ..admin.method_needs import METHOD_NEEDS, needs_of
 from ..api.access.control import ACCESS
 from ..api.api import Api
 from ..api.call_shares import CALL_SHARES, METHODS_WITH_SHARES
-from ..api.data.kv import KvPut
+from ..api.data.kv import KvMget, KvMput, KvPut
 from ..api.data.put_buffer import PutBuffer
 from ..api.rpc_types import Params, Responder
 from ..api.session_tokens import with_session
@@ -24,10 +25,11 @@ from ..features.conditional_params import ConditionalParams
 from ..features.conditions.methods import KeyedWrite, in_turn, with_decider
 from ..features.history.writes import with_history
 from ..features.key_order import KEY_ORDER
+from ..features.request_order import in_request_order
 from ..features.sharding.methods import with_shards
 from ..features.watch_names import following_name
 from ..limits import ECHOED_CHARS_MAX, MESSAGE_BYTES_MAX, UNNORMALIZED_CHARS_MAX
-from ..method_table import METHOD_TABLE, TEST_ONLY_METHODS
+from ..method_table import AT_KEY, METHOD_TABLE, TEST_ONLY_METHODS
 from .param_sizes import check_sizes
 from .params import parse_params
 from .request_guard import REQUEST_GUARD
@@ -68,6 +70,9 @@ def load_method(name: str) -> MethodHandler:
         function, sharded = with_history(function), sharded and with_history(sharded)
     if issubclass(params_type, KeyedWrite):
         function, sharded = in_turn(function), sharded and in_turn(sharded)
+    if spec.sharded == AT_KEY or params_type in (KvMget, KvMput):
+        ordered = partial(in_request_order, is_write=not spec.is_read_only)
+        function, sharded = ordered(function), sharded and ordered(sharded)
     handler = function if spec.token_param is None else with_session(function, spec, sharded)
     if name == "kv.watch":
         handler = following_name(handler)
@@ -166,7 +171,7 @@ def call(
         respond = audited(api, name, checked, sink, respond, is_owner=is_owner)
     if api.node.disk.state.refuses_values:
         api.runtime.disk.report()  # space may have been freed since the last periodic check
-    if type(checked) is KvPut and is_free(api, checked.key) and puts.add(checked, respond):
+    if type(checked) is KvPut and is_free(api, checked, sink) and puts.add(checked, respond):
         return
     puts.submit()
     invoke(api, name, method, checked, respond, sink)
@@ -190,9 +195,11 @@ def invoke(
         method.call(api, checked, respond)
 
 
-def is_free(api: Api, key: bytes) -> bool:
-    """Return whether a plain write of a key need not wait for a conditional one."""
-    return not api.node.conditions.is_used or KEY_ORDER.get(api).undecided_key([key]) is None
+def is_free(api: Api, put: KvPut, sink: NotificationSink) -> bool:
+    """Return whether a plain put need wait neither for a conditional write nor for an earlier request."""
+    return not api.node.conditions.is_used or (
+        (put.keyspace, put.key) not in sink.key_queues and KEY_ORDER.get(api).undecided_key([put.key]) is None
+    )
 
 
 def check_method(api: Api, name: str, sink: NotificationSink) -> RequestError | None:

@@ -18,7 +18,7 @@ from ...api.session_tokens import MethodFunction
 from ...api.subscriptions import NotificationSink
 from ...api.writes import blobs_in
 from ..blobs.writes import BlobWrite
-from ..conditional_params import ConditionalParams, is_conditional, mode_of, with_decided
+from ..conditional_params import ConditionalParams, is_conditional, keys_of, mode_of, with_decided
 from ..key_order import must_wait
 from ..sharding.routing import ROUTER
 from ..sharding.services import ServiceCall
@@ -81,10 +81,6 @@ def in_turn(write: MethodFunction) -> MethodFunction:
             write(api, params, respond, sink)
 
     return method
-
-
-def keys_of(params: KeyedWrite) -> list[bytes]:
-    return [item.key for item in params.items] if isinstance(params, KvMput) else [params.key]
 
 
 def concerns_ephemeral_key(api: Api, keyspace: int, params: ConditionalParams) -> bool:

@@ -20,7 +20,8 @@ from ...api.rpc_types import Params, Responder
 from ...api.session_tokens import ShardOutcome, decode_session_token
 from ...api.subscriptions import NotificationSink
 from ...method_table import METHOD_TABLE
-from ..conditional_params import ConditionalParams, is_conditional, mode_of
+from ..conditional_params import ConditionalParams, is_conditional, keys_of, mode_of
+from ..key_order import KEY_ORDER
 from .routing import ROUTER, HeadsSource, ShardResponder, token_heads_of
 from .services import ServiceCall
 
@@ -83,7 +84,10 @@ class ShardedRequest:
             self._respond(finish())
 
     def _run(self, shard: ShardId, params: Params, respond: ShardResponder) -> None:
-        """Run a call on a shard. A conditional one goes to the primary, and waits briefly for one that may decide."""
+        """Run a call on a shard. A conditional one goes to the primary, and waits briefly for one that may decide.
+
+        This node's plain writes of its keys wait for the outcome (key_order.py).
+        """
         api, router = self._api, ROUTER.get(self._api)
         if not isinstance(params, ConditionalParams) or not (is_conditional(params) or params.decide):
             router.call(shard, self._call_for(shard, params), respond)
@@ -104,8 +108,12 @@ class ShardedRequest:
             if is_refused and trio.current_time() < until_s:
                 api.runtime.start_task(run_again)
             else:
+                order.end(keys)
                 respond(outcome, heads)
 
+        order, keys = KEY_ORDER.get(api), keys_of(params)
+        api.node.conditions.is_used |= mode is not ConditionMode.LOCAL
+        order.begin(keys)
         router.call(shard, call, on_outcome, at_primary=mode is not ConditionMode.LOCAL)
 
     def _call_for(self, shard: ShardId, params: Params) -> ServiceCall:

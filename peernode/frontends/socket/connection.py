@@ -312,7 +312,7 @@ class SocketConnection:
                     self._server.end_large_request(self)
                 fast_response = (
                     fast_get.try_handle(message, self._sink.login, self._in_flight > 0)
-                    if self._is_admitted
+                    if self._is_admitted and not self._sink.key_queues
                     else None
                 )
                 if fast_response is not None:

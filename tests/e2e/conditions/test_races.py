@@ -7,12 +7,13 @@ from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, closing
 from functools import partial
+from random import Random
 from threading import Barrier, Event
 from typing import NamedTuple
 
 import pytest
 
-from peernode import Conflict
+from peernode import Conflict, PeernodeError
 from peernode.client.blobs import Blobs
 from peernode.frontends.redis.commands.table import COMMANDS
 from peernode.frontends.redis.conditional import CONDITIONS
@@ -270,3 +271,51 @@ def test_pipeline_runs_although_its_client_has_gone(shared, role):
             client.sendall(f"INCR {key}\r\nPING\r\n".encode() * 3 + f"SET {key} done\r\n".encode())
     with shared.redis(name) as redis:
         shared.wait_until(lambda: all(redis("GET", key) == b"$4\r\ndone\r\n" for key in keys))
+
+
+def random_request(rng, keys):
+    """Return a method and its parameters, of which `value` is unique."""
+    key, value = rng.choice(keys), str(rng.getrandbits(40))
+    return rng.choice(
+        [
+            ("kv.put", {"key": key, "value": value}),
+            ("kv.put", {"key": key, "value": value, "if_absent": True}),
+            ("kv.put", {"key": key, "value": value, "if_absent": True}),
+            ("kv.mput", {"items": [{"key": it, "value": value} for it in keys]}),
+            ("kv.delete", {"key": key}),
+            ("kv.delete", {"key": key}),
+        ]
+    )
+
+
+def execute(stored, method, params):
+    """Apply a request to a dictionary, and return what `summary` makes of the right response."""
+    if method == "kv.delete":
+        return stored.pop(params["key"], None) is not None
+    if params.get("if_absent") and params["key"] in stored:
+        return "exists"
+    stored.update((item["key"], item["value"].encode()) for item in params.get("items", [params]))
+    return None
+
+
+def summary(response):
+    return response.code if isinstance(response, PeernodeError) else response.get("deleted")
+
+
+@pytest.mark.parametrize("role", [0, 1, 2], ids=["decider", "backup", "other"])
+@pytest.mark.parametrize("keyspace", ["default", "big"], ids=["unsharded", "sharded"])
+def test_pipelined_requests_for_a_key_keep_their_order(shared, role, keyspace):
+    """Plain and conditional writes answer as if each had waited for the last, and later reads see them."""
+    node, rng = shared.client(name := shared.roles()[role]), Random(role)
+    shared.client().create_keyspace("big", shards=4, replicas=2)
+    shared.wait_converged()
+    for prefix in (f"pipeline/{name}/{number:02}/" for number in range(ROUNDS)):
+        keys, stored = [f"{prefix}a", f"{prefix}b"], {}
+        writes = [random_request(rng, keys) for _ in range(rng.randint(1, 12))]
+        reads = [("kv.get", {"key": keys[0]}), ("kv.mget", {"keys": keys})]
+        *responses, got, listed = node.call_many(
+            (method, {**params, "keyspace": keyspace}) for method, params in writes + reads
+        )
+        assert list(map(summary, responses)) == [execute(stored, *write) for write in writes], writes
+        assert (None if summary(got) == "not_found" else got["value"]) == stored.get(keys[0]), writes
+        assert [it.get("value") for it in listed["items"]] == list(map(stored.get, keys)), writes

@@ -1,0 +1,147 @@
+"""Starts the pipelined requests of one connection for one key in the order of their arrival.
+
+Most requests take effect as they arrive. But a conditional write is executed by another member, and a plain write may
+wait for one (key_order.py). The connection's later requests for that key therefore wait for the response. Requests
+for other keys do not, because the tasks of an async client share a connection.
+"""
+
+from enum import Enum, auto
+from typing import Any, TypeGuard
+
+import msgspec
+
+from ..api.api import Api
+from ..api.data.kv import KvMget, KvMput, KvPut
+from ..api.rpc_types import KeyParams, Responder
+from ..api.session_tokens import MethodFunction
+from ..api.subscriptions import NotificationSink
+from .conditional_params import ConditionalParams, is_conditional, keys_of
+from .key_order import KEY_ORDER
+from .sharding.routing import ROUTER
+
+NamedKey = tuple[str, bytes]
+OrderedParams = KeyParams | KvMput | KvMget
+
+
+class Path(Enum):
+    """A way on which requests stay in order, so that one need not wait for the response to the last."""
+
+    DECIDER = auto()
+    REPLICA = auto()
+
+
+class KeyQueue(msgspec.Struct):
+    """The requests of one connection for one key: how many are running, on which path, and those that wait."""
+
+    running_count: int = 0
+    path: Path | None = None
+    waiting: list[OrderedRequest] = []
+
+
+def in_request_order(method: MethodFunction, *, is_write: bool) -> MethodFunction:
+    """Return the form of an RPC method that does not overtake its connection's earlier writes of the same keys."""
+
+    def ordered(api: Api, params: OrderedParams, respond: Responder[Any], sink: NotificationSink) -> None:
+        may_be_overtaken = is_write and (
+            KEY_ORDER.get(api).undecided or has_condition(params) or is_sharded(api, params)
+        )
+        # An ephemeral key would outlive a connection that ends during the wait.
+        is_ephemeral = isinstance(params, KvPut) and params.lives is not None
+        if (sink.key_queues or may_be_overtaken) and not is_ephemeral and (keys := named_keys(params)):
+            OrderedRequest(api, method, params, keys, respond, sink, is_write=is_write).submit()
+        else:
+            method(api, params, respond, sink)
+
+    return ordered
+
+
+def has_condition(params: OrderedParams) -> TypeGuard[ConditionalParams]:
+    return isinstance(params, ConditionalParams) and is_conditional(params)
+
+
+def is_sharded(api: Api, params: OrderedParams) -> bool:
+    return bool(api.node.shards.definitions) and api.node.shards.find(params.keyspace) is not None
+
+
+def named_keys(params: OrderedParams) -> list[bytes]:
+    return sorted({*(params.keys if isinstance(params, KvMget) else keys_of(params))})
+
+
+class OrderedRequest:
+    """A request that starts once it is first in the queues of all its keys."""
+
+    def __init__(
+        self,
+        api: Api,
+        method: MethodFunction,
+        params: OrderedParams,
+        keys: list[bytes],
+        respond: Responder[Any],
+        sink: NotificationSink,
+        *,
+        is_write: bool,
+    ) -> None:
+        self._api, self._method = api, method
+        self._params, self._keys = params, keys
+        self._respond, self._sink = respond, sink
+        self._queues: dict[NamedKey, KeyQueue] = sink.key_queues
+        self._names = [(params.keyspace, key) for key in keys]
+        self._is_unanswered_write, self._is_holding = is_write, False
+
+    def submit(self) -> None:
+        for name in self._names:
+            self._queues.setdefault(name, KeyQueue()).waiting.append(self)
+        self._advance(self._names[:1])
+
+    def _advance(self, names: list[NamedKey]) -> None:
+        """Start the requests that can start in these queues, and those that then can in any other."""
+        while names:
+            if (queue := self._queues.get(name := names.pop())) is None:
+                continue
+            if queue.waiting and (request := queue.waiting[0])._try_start():
+                names += request._names
+            elif not (queue.waiting or queue.running_count):
+                del self._queues[name]
+
+    def _try_start(self) -> bool:
+        """Start the request if it is its turn. A write that could be overtaken holds its keys until its response."""
+        path, queues = self._path(), [self._queues[name] for name in self._names]
+        for queue in queues:
+            if queue.waiting[0] is not self or (
+                queue.running_count and (path is None or path is not queue.path)
+            ):
+                return False
+        for queue in queues:
+            del queue.waiting[0]
+            queue.running_count += 1
+            queue.path = path
+        self._method(self._api, self._params, self._on_response, self._sink)
+        self._is_holding = self._is_unanswered_write and (path is Path.REPLICA or self._has_undecided_key())
+        if not self._is_holding:
+            self._release()
+        return True
+
+    def _path(self) -> Path | None:
+        """Return None for a request that can fall behind others, as a shard's condition does when it is repeated."""
+        params = self._params
+        if is_sharded(self._api, params):
+            return None if has_condition(params) or self._has_undecided_key() else Path.REPLICA
+        is_decided = has_condition(params) and params.decide != "local"
+        return Path.DECIDER if is_decided and len(self._keys) == 1 else None
+
+    def _has_undecided_key(self) -> bool:
+        return KEY_ORDER.get(self._api).undecided_key(self._keys) is not None
+
+    def _on_response(self, outcome: object) -> None:
+        self._is_unanswered_write = False
+        self._respond(outcome)
+        if self._is_holding:
+            ROUTER.get(self._api).in_batch(self._finish)
+
+    def _finish(self) -> None:
+        self._release()
+        self._advance([*self._names])
+
+    def _release(self) -> None:
+        for name in self._names:
+            self._queues[name].running_count -= 1
