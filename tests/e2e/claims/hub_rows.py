@@ -7,6 +7,7 @@ an address, it is a host name that their resolvers answer differently.
 import subprocess
 import sys
 
+from ...waiting import wait_until
 from ..harness.nat import TCP_PROXY
 from ..harness.patched_daemon import patched
 from ..redis.servers import free_port
@@ -135,6 +136,8 @@ def hub_dies(bed: Testbed, hub: str) -> Moments:
     bed.form()
     bed.write("abc")
     yield f"{hub} relays between the others"
+    # The check of `leave` has restarted the members. One whose return is still unknown would count as departed.
+    wait_until(lambda: all(bed.alive(name) >= bed.truth.members - {name} for name in bed.truth.members))
     bed.kill(hub)
     bed.truth.cuts = {frozenset(others)}
     bed.write(others, ["default", "plain"])
