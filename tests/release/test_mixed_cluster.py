@@ -88,6 +88,7 @@ def test_members_shows_versions_in_a_mixed_cluster(daemons: Daemons, then: str) 
     """`members` shows a VERSION column only while versions differ.
 
     An old node also replicates client tickets without counting them as keys, and needs no decider of conditions.
+    That it decides them alone is only a warning of `doctor`, so that a rolling upgrade raises no alarm.
     """
     new = daemons("new").start()
     assert "VERSION" not in daemons.command("members", "--node", "new").stdout
@@ -103,6 +104,9 @@ def test_members_shows_versions_in_a_mixed_cluster(daemons: Daemons, then: str) 
         wait_until(lambda: digest(new) == digest(old))
         assert there.status()["keys"] == 1
         wait_until(lambda: there.health()["healthy"])
+        node.put("once", "v", if_absent=True)
+        wait_until(lambda: node.health()["healthy"])
+    assert "until these members are upgraded: old" in daemons.command("doctor", "--node", "new").stdout
     verdict = daemons.command("ok-to-stop", "--node", "new")
     assert "conditional" not in verdict.stdout + verdict.stderr
 

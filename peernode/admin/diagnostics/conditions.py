@@ -3,9 +3,10 @@
 from collections.abc import Iterator
 
 from peernode.protocol.config import ConditionMode
+from peernode.protocol.features.claims.wording import short_list
 
 from ...api.api import Api
-from ...api.findings import problem
+from ...api.findings import problem, warning
 from ...features.conditional_params import mode_of
 from ...responses import ConditionsStatus, NodeFinding
 
@@ -22,6 +23,15 @@ def conditions_status(api: Api) -> ConditionsStatus:
     }
 
 
+def check_upgrade(api: Api) -> Iterator[NodeFinding]:
+    """Warn that each node decides alone while members run 1.0. That version does too, so `health` omits this."""
+    conditions = api.node.conditions
+    if conditions.is_used and (outdated := conditions.candidates.outdated_members()):
+        names = short_list(sorted(map(api.node.label_of, outdated)))
+        text = f"two clients can both win a condition until these members are upgraded: {names}"
+        yield warning("conditions", "upgrade", text, "upgrade them, or forget them", is_public=True)
+
+
 def check_conditions(api: Api) -> Iterator[NodeFinding]:
     """Report what keeps conditions from being decided once, if a client has sent one since this node started."""
     node = api.node
@@ -29,11 +39,6 @@ def check_conditions(api: Api) -> Iterator[NodeFinding]:
     now_s = api.now().mono_s
     if not conditions.is_used:
         return
-    if outdated := sorted(map(node.label_of, conditions.candidates.outdated_members())):
-        text = (
-            f"two clients can both win a condition until all members are upgraded, and {outdated[0]} is not"
-        )
-        yield problem("conditions", "upgrade", text, f"upgrade {outdated[0]}, or forget it", is_public=True)
     for keyspace, (cause, remedy) in conditions.diagnose_shards(now_s).items():
         if mode_of(api, keyspace) is ConditionMode.STRICT:
             yield problem("conditions", keyspace, cause, remedy)
