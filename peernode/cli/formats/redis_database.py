@@ -35,7 +35,8 @@ try:
     from redis.retry import Retry
 except ImportError:
     raise PeernodeError(
-        "importing from Redis needs the package redis-py", hint="run: pip install 'peernode[redis]'"
+        "importing from Redis needs the package redis-py",
+        hint="run `pip install redis` in peernode's environment; with `uv tool install`, add `--with redis`",
     ) from None
 
 URL = re.compile(
