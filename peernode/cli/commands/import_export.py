@@ -8,7 +8,6 @@ from functools import partial
 from itertools import groupby
 from os import fsencode
 from pathlib import Path
-from shlex import quote
 from typing import Any
 from unicodedata import normalize
 
@@ -38,7 +37,7 @@ from ..formats.jsonl import (
     as_new_item,
     wall_ms,
 )
-from ..formats.restore_keyspaces import create_missing
+from ..formats.restore_keyspaces import create_command, create_missing
 from ..global_options import Context, client_command
 from ..history_notices import NO_HISTORY, history_warnings, keeps_history
 from ..output import Output, printable
@@ -124,7 +123,7 @@ def import_keys(
     redis://[USER@]HOST[:PORT][/DB], or rediss:// for TLS: the strings, hashes, sets and sorted sets of one database,
     with their TTLs. They go to the keyspace in which `run --redis` serves that database by default: `redis` for 0,
     otherwise `redis/DB`. Lists, streams, and values or members over 256 KiB are named as failures. The copy is not
-    a snapshot, and does not delete the keys that Redis no longer has. It needs: pip install 'peernode[redis]'
+    a snapshot, and does not delete the keys that Redis no longer has. It needs the package redis.
 
     Existing keys are overwritten, each atomically unless it is a large collection. The import as a whole is not
     atomic: if it stops partway (exit code 4 or 5), run it again. If the daemon restarts within --timeout, the import
@@ -464,10 +463,8 @@ def keyspaces_to_export(
         restorable = restorable_keyspaces(others, report)
         for keyspace in restorable:
             if keyspace["policy"] != "lww" or keyspace.get("placement"):
-                create_command = (
-                    f"peernode keyspace create {quote(keyspace['name'])} {create_options(keyspace)}"
-                )
-                report.notes.append(f"before importing into another cluster, run there: {create_command}")
+                command = create_command(keyspace["name"], keyspace["policy"], keyspace.get("placement"))
+                report.notes.append(f"before importing into another cluster, run there: {command}")
         return [DEFAULT_KEYSPACE, *(keyspace["name"] for keyspace in restorable)]
     if others:
         report.extra_fields["keyspaces_left_out"] = [keyspace["name"] for keyspace in others]
@@ -476,14 +473,6 @@ def keyspaces_to_export(
             f"only the default keyspace was exported; use --all-keyspaces or --keyspace to export {left_out}"
         )
     return [None]
-
-
-def create_options(keyspace: Keyspace) -> str:
-    """Return the options of `keyspace create` that define a keyspace like this one."""
-    if not (placement := keyspace.get("placement")):
-        return f"--policy {keyspace['policy']}"
-    rules = "".join(f" --on {quote(rule)}" for rule in placement["on"])
-    return f"--shards {placement['shards']} --replicas {placement['replicas']}{rules}"
 
 
 def user_keyspaces(node: Client) -> list[Keyspace]:

@@ -103,6 +103,8 @@ def create(
     peernode keyspace create big --shards 16
     peernode keyspace create people --on zone=eu --replicas 2
     """
+    if force and not on:
+        raise click.UsageError("--force needs --on; without that, every member would store the keys")
     voter_names = None if voters is None else argument_parsers.split_list(voters)
     with context.connect() as node:
         info = node.create_keyspace(

@@ -3,11 +3,12 @@
 They must exist before their keys are written, or the writes would implicitly create last-write-wins keyspaces.
 """
 
+import shlex
 import time
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
 from typing import Any
 
-from ...client import Client
+from ...client import Client, PeernodeError
 from ..output import printable
 from .jsonl import SHARDED, ParsedLine
 
@@ -34,12 +35,34 @@ def create_missing(node: Client, definitions: Iterable[ParsedLine], notes: list[
             )
             notes.append(f"{problem}, so voters were chosen automatically")
             voters = None
-        if definition["policy"] == SHARDED:
-            create_sharded(node, definition)
-        else:
-            node.create_keyspace(name, definition["policy"], voters=voters)
+        is_sharded = definition["policy"] == SHARDED
+        try:
+            if is_sharded:
+                create_sharded(node, definition)
+            else:
+                node.create_keyspace(name, definition["policy"], voters=voters)
+        except PeernodeError as error:
+            if error.code != "unavailable":
+                raise
+            command = create_command(name, definition["policy"], definition if is_sharded else None)
+            remedy = f"to pass an option, add it to this command, and then repeat the restore: {command}"
+            raise PeernodeError(
+                f"cannot restore the keyspace {printable(name.encode())}: {error.message}",
+                code=error.code,
+                hint="; ".join(filter(None, (error.hint, remedy))),
+                retryable=error.retryable,
+            ) from error
         created.append(name)
     return created
+
+
+def create_command(name: str, policy: str, placement: Mapping[str, Any] | None) -> str:
+    """Return the command line that creates a keyspace, which is sharded if it has a `placement`."""
+    options = ["--policy", policy]
+    if placement:
+        options = ["--shards", str(placement["shards"]), "--replicas", str(placement["replicas"])]
+        options += (word for rule in placement["on"] for word in ("--on", rule))
+    return shlex.join(["peernode", "keyspace", "create", name, *options])
 
 
 def create_sharded(node: Client, definition: dict[str, Any]) -> None:

@@ -1,6 +1,7 @@
 """An operator creates, inspects and shrinks a sharded keyspace on real daemons."""
 
 import re
+from functools import partial
 from pathlib import Path
 
 import pytest
@@ -97,6 +98,30 @@ def test_keyspace_for_certain_members_needs_all_members(daemons: Daemons, absenc
         assert not node.create_keyspace("early", replicas=1, on="zone=eu")["created"]
     forced = daemons.command("--node", "a", "keyspace", "create", "people", "--on", "zone=eu", "--force")
     assert (forced.returncode, "not confirmed by b" in forced.stderr) == (0, True)
+
+
+def test_refused_restore_gives_the_command_that_keeps_the_tag_rules(daemons: Daemons, tmp_path: Path) -> None:
+    """An operator who follows the hint must not end up with a keyspace that all members store."""
+    a, b = daemons.start("ab")
+    daemons.await_links()
+    run, backup = partial(daemons.command, "--cluster", "dev", "--node", "a"), tmp_path / "backup.jsonl"
+    with daemons("source", "other").start("--tag", "zone=eu").connect() as node:
+        node.create_keyspace("users", shards=2, replicas=1, on="zone=eu")
+        node.put("name", "Ada", keyspace="users")
+    assert daemons.command("--cluster", "other", "backup", str(backup)).returncode == 0
+    with a.connect() as node:
+        node.set_tags({"zone": "eu"})
+        b.kill()
+        refused = run("restore", str(backup))
+        assert "cannot restore the keyspace users: no answer from b" in refused.stderr
+        command = refused.stderr.rpartition("peernode ")[2].split()
+        assert "--force needs --on" in run(*command[:3], "--force").stderr
+        assert run(*command, "--force").returncode == 0
+        wait_until(lambda: node.keyspace("users")["placement"]["state"] == "ok")
+        assert run("restore", str(backup)).returncode == 0
+        placement = node.keyspace("users")["placement"]
+        assert (placement["shards"], placement["replicas"], placement["on"]) == (2, 1, ["zone=eu"])
+        assert node.get("name", keyspace="users").value == b"Ada"
 
 
 def test_a_member_that_has_departed_prevents_no_keyspace(daemons: Daemons) -> None:
