@@ -88,10 +88,13 @@ class InvariantChecker:
             ):
                 self._check_timestamp(host, entry)
 
-    def _check_timestamp(self, host: Host, entry: Entry) -> None:
+    def _note_wrong_clock(self, host: Host, origin: Origin) -> None:
         clock = host.node and host.node.components.clock
         if clock and (clock.ahead or clock.time.steps.target_ms or clock.time.steps.frame_ms):
-            self._had_wrong_clock.add(entry.origin)
+            self._had_wrong_clock.add(origin)
+
+    def _check_timestamp(self, host: Host, entry: Entry) -> None:
+        self._note_wrong_clock(host, entry.origin)
         scopes = [(entry.origin, entry.keyspace, entry.key), entry.origin]
         for scope in scopes[: 1 if entry.origin in self._had_wrong_clock else 2]:
             seq, hlc = self._last_hlc.get(scope, (0, 0))
@@ -161,6 +164,8 @@ class InvariantChecker:
         Its version vector covers only durable entries (S2), never decreases (D2) and matches its compacted form
         (S6). A tick moves its deadline into the future (L1), and it reports no false divergence (C1).
         """
+        # A step can be called off again before the TTLs that it has moved are on disk.
+        self._note_wrong_clock(host, host.node.components.replica.origin)
         assert host.node is not None
         if ticked and deadline_s <= now:
             raise Violation(f"L1: {host.name} leaves its deadline in the past")

@@ -47,7 +47,7 @@ def test_ttls_move_in_many_steps(seed: int, monkeypatch) -> None:
     Swarm(seed, wrong_clock_plan(seed)).run()
 
 
-@pytest.mark.seeds(300, sample=3, pinned=(226,))
+@pytest.mark.seeds(300, sample=3, pinned=(141, 226))
 def test_fast_clocks_never_take_over(seed: int) -> None:
     """While fast and drifting clocks are a minority, nodes keep the right time through crashes and partitions."""
     FastClocks(seed).run()
