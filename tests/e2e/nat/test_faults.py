@@ -7,9 +7,12 @@ import subprocess
 import sys
 from collections.abc import Iterator
 from contextlib import contextmanager
+from functools import partial
 from itertools import count
 
 import pytest
+
+from peernode.client import Client, PeernodeError
 
 from ...bench.servers import resident_mib
 from ...waiting import DEADLINE_S, wait_until
@@ -150,6 +153,16 @@ def test_site_returns_after_a_long_outage(net: Internet) -> None:
     assert [it for it in net.deaths() if "member=a " not in it] == []
 
 
+def try_put_on_both(client: Client) -> bool:
+    """Write the private key to both replicas, unless they are not linked through the hub yet."""
+    try:
+        return bool(client.put("private-key", "private-value", keyspace="people", acks=1))
+    except PeernodeError as error:
+        if not error.message.startswith("nothing was written"):
+            raise
+        return False
+
+
 def test_hub_sees_nothing_of_a_keyspace_that_is_kept_away(net: Internet) -> None:
     """Neither the hub's packets, nor what it decrypts, nor its files contain a key or value that it only relays."""
     packets, plaintext = net.home / "packets", net.home / "plaintext"
@@ -163,7 +176,7 @@ def test_hub_sees_nothing_of_a_keyspace_that_is_kept_away(net: Internet) -> None
                 wait_until(lambda: all(is_placed(it, "people") for it in (a, b, c)), what="the replicas")
                 with c.watch(keyspace="people") as changes:
                     for client in (a, b):
-                        client.put("private-key", "private-value", keyspace="people", acks=1)
+                        wait_until(partial(try_put_on_both, client), what="the link between the replicas")
                     changes.hear(DEADLINE_S)
                 assert [it.value for it in a.scan(keyspace="people")] == [b"private-value"]
                 a.put("public-key", "public-value", acks=3)
