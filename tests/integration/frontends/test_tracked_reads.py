@@ -43,6 +43,9 @@ def test_invalidation_precedes_the_write_response(daemons: Daemons, durability: 
     with RawClient(one.directory / "sock") as client:
         client.send(request("kv.get", READ, 1) + request("kv.put", write, 2) + request("kv.put", write, 3))
         assert receive_summaries(client, 4) == [(1, True), STALE, (2, False), (3, False)]
+        # A read of a key that is not durable yet waits, and would then see the delete.
+        client.send(request("kv.get", {"key": "k"}, 0))
+        assert receive_summaries(client, 1) == [(0, False)]
         client.send(request("kv.get", READ, 4) + request("kv.delete", {"key": "k"}, 5))
         assert receive_summaries(client, 3) == [(4, True), STALE, (5, False)]
 
