@@ -25,7 +25,7 @@ from ..replica.entry import row_bytes
 from ..replica.messages import Batch, DurableAck
 from ..replica.replica import Replica
 from ..replica.store import Origin
-from ..types import CommitNumber, NodeId, Payload
+from ..types import CommitNumber, LinkId, NodeId, Payload
 from ..wire.envelope import UnverifiedEnvelope
 from ..wire.fields import Head
 from .full_disk import batch_fits
@@ -136,7 +136,6 @@ class EntryPusher(Component):
             )
         author, lineage = envelope.author, batch.lineage
         can_wait = not turn.is_urgent and self._precedes_commit(author, batch)
-        ack_link = link.id if link.peer == author else self._cluster.relayed_link(author)
         if not self._merge(turn, link, author, batch, turn.now.mono_s + self._early_for_s):
             if link.peer == author:
                 self._sync.peers.on_heads_announced(turn, link.id, [(author, lineage, batch.last)])
@@ -144,10 +143,18 @@ class EntryPusher(Component):
                 self._sync.peers.on_head_relayed(turn, link.id, (author, lineage), batch.last)
             return
         self._note_routine((author, lineage), batch)
-        if batch.needs_ack and ack_link is not None and self._replica.advertises((author, lineage)):
+        ack_link = self._link_to_author(link, author, turn.now.mono_s) if batch.needs_ack else None
+        if ack_link is not None and self._replica.advertises((author, lineage)):
             turn.send_after_commit((ack_link,), DurableAck([(author, lineage, batch.last)]))
         elif can_wait:
             turn.is_urgent, turn.expects_commit = False, True
+
+    def _link_to_author(self, link: PeerLink, author: NodeId, now_s: float) -> LinkId | None:
+        """Return the link for an acknowledgement. A batch can be forwarded although a direct link exists."""
+        if link.peer == author:
+            return link.id
+        relayed = self._cluster.relayed_link(author)
+        return relayed if relayed is not None else self._cluster.link_to(author, now_s)
 
     def _merge(self, turn: Turn, link: PeerLink, author: NodeId, batch: Batch, until_s: float) -> bool:
         """Merge a pushed batch, or keep it until `until_s` if it needs earlier writes.
