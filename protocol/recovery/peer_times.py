@@ -2,7 +2,7 @@
 
 A node applies a step only after it has moved its TTLs. So once a peer shows our time, and our stores have its writes,
 its TTLs are right here. A member without a direct link shows nothing, and the linked peers stand for it while it is
-alive.
+alive, or one of them still passes its clock on.
 """
 
 from collections.abc import Callable
@@ -20,10 +20,20 @@ from ..versions import CORRECTIONS_SINCE
 
 
 class PeerTimes(Component):
-    """Updates `ClusterTime.lags`. `is_time_shared` is false on a leaf until its member vouches for the time."""
+    """Updates `ClusterTime.lags`. `is_time_shared` is false on a leaf until its member vouches for the time.
 
-    def __init__(self, time: ClusterTime, cluster: ClusterView, is_time_shared: Callable[[], bool]) -> None:
+    `is_beyond_relays` tells the members that are connected only through a chain of others, and so are never alive.
+    """
+
+    def __init__(
+        self,
+        time: ClusterTime,
+        cluster: ClusterView,
+        is_time_shared: Callable[[], bool],
+        is_beyond_relays: Callable[[NodeId], bool],
+    ) -> None:
         self._time, self._cluster = time, cluster
+        self._is_beyond_relays = is_beyond_relays
         self._is_time_shared = is_time_shared
         self._lags, self._steps = time.lags, time.steps
         self._shown: dict[NodeId, Frame] = {}
@@ -58,7 +68,8 @@ class PeerTimes(Component):
         if not (lags.behind and self._shown):
             return
         distant = lags.behind.keys() if cluster.needs_relay() else cluster.indirect_peers()
-        stand_ins = dict.fromkeys(filter(cluster.is_alive, distant), min(self._shown.values()))
+        connected = (*filter(cluster.is_alive, distant), *filter(self._is_beyond_relays, lags.behind))
+        stand_ins = dict.fromkeys(connected, min(self._shown.values()))
         for node, shown in (stand_ins | self._shown).items():
             self._accept(node, shown, turn.now.mono_s)
 

@@ -47,6 +47,38 @@ def test_site_returns_to_both_hubs():
     swarm.until(lambda: swarm.sees(swarm.sites[0], MemberState.ALIVE), RETURN_S, "the site stays away")
 
 
+def test_forwarded_write_is_acknowledged_on_the_direct_link():
+    """A hub that first gets a metered site's write from the other hub acknowledges it, without a heartbeat."""
+    layout = "H H a b c"
+    swarm = NatSwarm(0, layout, quiet_plan(layout, "lan lan metered metered metered"))
+    swarm.form()
+    swarm.advance(30.0)
+    swarm.require_success(swarm.put(swarm.hosts["n3"], acks=4), "a write that opens the relayed links")
+    swarm.advance(5.0)
+    swarm.block(("n3", "n2"))
+    swarm.require_success(swarm.put(swarm.hosts["n3"], acks=4), "a forwarded write", within_s=0.5)
+
+
+def test_member_beyond_all_relays_leaves_no_expiry_in_doubt():
+    """After a restart, a site purges the expired values of one with which it has no hub in common."""
+    apart = {("n3", "n2"): False, ("n4", "n1"): False}
+    swarm = NatSwarm(0, "H H a b", quiet_plan("H H a b"), dialable=apart)
+    swarm.start()
+    swarm.advance(5.0)
+    restarted, author = swarm.sites
+    swarm.crash(restarted)
+    swarm.advance(30.0)
+    swarm.boot(restarted)
+    swarm.advance(10.0)
+    swarm.require_success(swarm.put(author, ttl_ms=2000), "a write with a TTL")
+
+    def values():
+        return [entry.value for (_, key), entry in restarted.disk.entries.items() if key == b"probe n4"]
+
+    swarm.until(values, 1.5, "the write does not arrive")
+    swarm.until(lambda: not any(values()), 5.0, "the value is not purged")
+
+
 def runs_with(outage, suits=lambda _: True, first=()):
     """Return the random runs that have drawn this outage, in a network that `suits` accepts."""
 
