@@ -78,7 +78,7 @@ def test_write_does_not_complete_before_locally_durable() -> None:
 
 
 def test_batch_is_acknowledged_once_durable() -> None:
-    """A node acknowledges a durable batch only on request, and only if it came directly from its author."""
+    """A node acknowledges a durable batch only on request, and only to its author, even if it was forwarded."""
 
     def batch(seq: int, *, confirm: bool) -> bytes:
         return B.envelope(Batch(7, seq, seq, [WireEntry(seq, 5, b"k", seq, b"v")], confirm), seq=seq)
@@ -89,6 +89,8 @@ def test_batch_is_acknowledged_once_durable() -> None:
     assert sent_messages(rig.commit()) == [((rig.links["b"],), ack)]
 
     rig.receive(C, batch(2, confirm=True))
+    assert sent_messages(rig.commit()) == [((rig.links["b"],), DurableAck([(B.node_id, 7, 2)]))]
+
     rig.receive(B, batch(3, confirm=False))
     rig.receive(B, batch(5, confirm=True))  # not acknowledged, because a gap precedes it
     assert payloads(rig.commit(), DurableAck) == []
