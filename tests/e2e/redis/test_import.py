@@ -144,4 +144,4 @@ def test_a_missing_extra_is_named(move: Move) -> None:
     program = "import sys; sys.modules['redis'] = None; from peernode.__main__ import main; main()"
     command = [sys.executable, "-c", program, "kv", "import", f"redis://127.0.0.1:{move.old_port}"]
     done = subprocess.run(command, env=environment(move.daemons.home), capture_output=True, text=True)
-    assert (done.returncode, "pip install 'peernode[redis]'" in done.stderr) == (1, True)
+    assert (done.returncode, "pip install redis" in done.stderr) == (1, True)
