@@ -112,6 +112,9 @@ def test_logins_resume_once_the_loss_of_a_row_is_accepted(daemons):
     assert outcome_after_acceptance() == "unavailable"
     b.start("--seed", a.address, "--require-user")
     wait_until(lambda: outcome_after_acceptance() == "kept", what="logins")
+    with b.connect() as node:  # if `b` has synced before the acceptance, it reports the lost row too
+        wait_until(lambda: not node.call("sync.wait")["missing"], what="b to catch up")
+        node.call("store.seen")
     a.terminate()
     with a.start("--seed", b.address, "--require-user").connect() as node:
         assert settled_login_outcome(a, kept) == "kept"
