@@ -45,9 +45,7 @@ def in_request_order(method: MethodFunction, *, is_write: bool) -> MethodFunctio
         may_be_overtaken = is_write and (
             KEY_ORDER.get(api).undecided or has_condition(params) or is_sharded(api, params)
         )
-        # An ephemeral key would outlive a connection that ends during the wait.
-        is_ephemeral = isinstance(params, KvPut) and params.lives is not None
-        if (sink.key_queues or may_be_overtaken) and not is_ephemeral and (keys := named_keys(params)):
+        if (sink.key_queues or may_be_overtaken) and (keys := named_keys(params)):
             OrderedRequest(api, method, params, keys, respond, sink, is_write=is_write).submit()
         else:
             method(api, params, respond, sink)
@@ -126,7 +124,8 @@ class OrderedRequest:
         params = self._params
         if is_sharded(self._api, params):
             return None if has_condition(params) or self._has_undecided_key() else Path.REPLICA
-        is_decided = has_condition(params) and params.decide != "local"
+        is_ephemeral = isinstance(params, KvPut) and params.lives is not None  # its own node decides
+        is_decided = has_condition(params) and params.decide != "local" and not is_ephemeral
         return Path.DECIDER if is_decided and len(self._keys) == 1 else None
 
     def _has_undecided_key(self) -> bool:

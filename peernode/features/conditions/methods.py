@@ -74,10 +74,7 @@ def in_turn(write: MethodFunction) -> MethodFunction:
     def method(api: Api, params: KeyedWrite, respond: Responder[Any], sink: NotificationSink) -> None:
         retry = partial(method, api, params, respond, sink)
         has_condition = isinstance(params, ConditionalParams) and is_conditional(params)
-        is_ephemeral = (
-            isinstance(params, KvPut) and params.lives is not None
-        )  # it must not outlive its connection
-        if is_ephemeral or not must_wait(api, keys_of(params), retry, is_conditional=has_condition):
+        if not must_wait(api, keys_of(params), retry, is_conditional=has_condition):
             write(api, params, respond, sink)
 
     return method

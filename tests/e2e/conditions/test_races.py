@@ -11,6 +11,7 @@ from random import Random
 from threading import Barrier, Event
 from typing import NamedTuple
 
+import msgpack
 import pytest
 
 from peernode import Conflict, PeernodeError
@@ -319,3 +320,37 @@ def test_pipelined_requests_for_a_key_keep_their_order(shared, role, keyspace):
         assert list(map(summary, responses)) == [execute(stored, *write) for write in writes], writes
         assert (None if summary(got) == "not_found" else got["value"]) == stored.get(keys[0]), writes
         assert [it.get("value") for it in listed["items"]] == list(map(stored.get, keys)), writes
+
+
+@pytest.mark.parametrize("role", [0, 2], ids=["decider", "other"])
+@pytest.mark.parametrize("if_absent", [False, True], ids=["plain", "conditional"])
+def test_ephemeral_put_waits_for_an_earlier_condition(shared, role, if_absent):
+    """Although its own node decides it, the put of an ephemeral key does not overtake a pipelined condition."""
+    node = shared.client(name := shared.roles()[role])
+    for key in (f"ephemeral/{name}/{if_absent}/{number}" for number in range(ROUNDS)):
+        first, second, got = node.call_many(
+            [
+                ("kv.put", {"key": key, "value": "first", "if_absent": True}),
+                ("kv.put", {"key": key, "value": "second", "if_absent": if_absent, "while": "connection"}),
+                ("kv.get", {"key": key}),
+            ]
+        )
+        assert (summary(first), summary(second)) == (None, "exists" if if_absent else None)
+        assert got["value"] == (b"first" if if_absent else b"second")
+
+
+@pytest.mark.parametrize("role", [0, 2], ids=["decider", "other"])
+def test_waiting_ephemeral_put_ends_with_its_connection(shared, role):
+    """The first response finds the client gone while the put waits. The key is written, and deleted at once."""
+    node = shared.client(name := shared.roles()[role])
+    for key in (f"ephemeral-gone/{name}/{number:02}" for number in range(ROUNDS)):
+        requests = [
+            [0, 1, "kv.get", [{"key": key}]],
+            [0, 2, "kv.put", [{"key": key, "value": "first", "if_absent": True}]],
+            [0, 3, "kv.put", [{"key": key, "value": "second", "while": "connection"}]],
+        ]
+        with socket.socket(socket.AF_UNIX) as client:
+            client.connect(node.status()["socket"])
+            client.shutdown(socket.SHUT_RD)
+            client.sendall(b"".join(map(msgpack.packb, requests)))
+            shared.wait_until(lambda key=key: "deleted" in node.call("sync.keys", prefix=key))
