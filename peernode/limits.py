@@ -733,6 +733,8 @@ STOP_CHECK_S = 1.0
 """How long `ok-to-stop` and `leave` repeat their survey of the members, so that writes in flight can arrive."""
 CLAIM_POLL_S = 0.1
 """The interval at which `ok-to-stop`, `leave` and `sync.wait` check again whether writes have arrived."""
+DROPPED_NAMED_MAX = 20
+"""How many dead members `health` and `sync.keys` name that are no longer in the member list."""
 SYNC_WAIT_MS_MAX = 60_000
 """The longest wait of one `sync.wait` request. A client that needs longer repeats it."""
 LEAVE_DRAIN_S = 10.0

@@ -214,7 +214,7 @@ class SyncPeer(TypedDict):
     percent: int | None
     """The progress of the running sync session with the peer, if there is one."""
     compared: NotRequired[bool]
-    """False if the lag is unknown, because a relayed or metered peer has not reported its writes."""
+    """False if the lag is unknown, because a relayed, metered or long dead peer has not reported its writes."""
     pending_shards: NotRequired[int]
     """The number of common shards that cannot be compared yet, because they are moving or not connected."""
     pending_blobs: NotRequired[int | None]

@@ -25,7 +25,8 @@ from ..api.api import Api
 from ..api.display_names import version_of
 from ..api.rpc_types import EmptyResponse, NoParams, Params, Responder
 from ..features.blobs.service import blob_service
-from ..features.surveys import survey_stores, unconfirmed_peers, with_indirect_peers
+from ..features.surveys import dead_dropped_names, survey_stores, unconfirmed_peers, with_indirect_peers
+from ..limits import DROPPED_NAMED_MAX
 from ..responses import SyncPeer, SyncStatus
 from .claims.bridges import ask_bridges
 from .claims.interface import Comparison, KeyCopies
@@ -76,11 +77,10 @@ def status(api: Api, params: SyncStatusParams, respond: Responder[SyncStatus]) -
     def report(comparison: Comparison) -> None:
         own, has_blobs = own_transfers(api.runtime), blob_service(api.runtime).progress().blobs > 0
         views, reasons = comparison.peers, comparison.reasons + unsent
-        members = [(node, api.node.members[node]) for node in views if node is not None]
         holders = [
             node
-            for node, member in members
-            if not member.record.witness and views[node].get("compared", True)
+            for node, view in views.items()
+            if node is not None and view.get("compared", True) and not api.node.members[node].record.witness
         ]
 
         # The peers are asked after the lag was read, so their reports cover every write that it credits them with.
@@ -159,6 +159,9 @@ def keys(api: Api, params: SyncKeys, respond: Responder[SyncKeysResponse]) -> No
             key_sync_view(api, params.keyspace, entry, held, SCAN_ROWS_MAX // len(page.items))
             for entry in page.items
         ]
+        if dropped := dead_dropped_names(api)[:DROPPED_NAMED_MAX]:
+            for record in records:
+                record["state"], record["missing"] = "not synced", sorted(record["missing"] + dropped)
         response: SyncKeysResponse = {"items": records, "next": page.next}
         keyspace = api.store.queries.resolve_locally(params.keyspace)
         if isinstance(keyspace, KeyspaceDefinition) and keyspace.policy == LWW:

@@ -109,7 +109,7 @@ def reaches_majority(node: Client) -> bool:
     """Whether more than half of the members, this one included, are alive. A leaf needs a link to a member."""
     if uplink := uplink_of(node):
         return uplink["member"] is not None
-    states = [member["state"] for member in node.members() if member["state"] != "left"]
+    states = [member["state"] for member in node.roster() if member["state"] != "left"]
     return 2 * states.count("alive") > len(states)
 
 

@@ -85,6 +85,16 @@ def dropped_members(api: Api) -> dict[NodeId, RosterEntry]:
     }
 
 
+def dead_dropped_members(api: Api) -> dict[NodeId, RosterEntry]:
+    """Return the `dropped_members` that were not shut down, and so count like dead members of the member list."""
+    dropped = dropped_members(api).items()
+    return {node: entry for node, entry in dropped if not (entry.has_stopped or entry.is_outdated)}
+
+
+def dead_dropped_names(api: Api) -> list[str]:
+    return sorted(entry.name for entry in dead_dropped_members(api).values())
+
+
 def dropped_names(api: Api) -> list[str]:
     return sorted(entry.name for entry in dropped_members(api).values())
 

@@ -15,7 +15,7 @@ from peernode.protocol.features.claims.survey import Survey
 from peernode.protocol.features.claims.wording import short_list
 from peernode.protocol.kv.conflicts.siblings import MergedEntry
 from peernode.protocol.kv.keyspace_admin import ID_CHARS_MIN
-from peernode.protocol.lifecycle.roster import Attendance, RosterEntry
+from peernode.protocol.lifecycle.roster import Attendance
 from peernode.protocol.membership.table import Member, MemberState
 from peernode.protocol.replica.entry import PackedCollectionEntry
 from peernode.protocol.types import NodeId, node_text
@@ -25,14 +25,14 @@ from ...api.callbacks import result_of
 from ...api.findings import problem
 from ...features.sharding.local_shards import LagTotals
 from ...features.surveys import (
-    dropped_members,
+    dead_dropped_members,
     metered_names,
     survey_stores,
     surveyed_stop_verdict,
     unconfirmed_peers,
     unreachable_names,
 )
-from ...limits import CLAIM_POLL_S
+from ...limits import CLAIM_POLL_S, DROPPED_NAMED_MAX
 from ...responses import NodeFinding, SyncPeer
 from .interface import CatchUp, Comparison, KeyCopies, NodeClaims
 
@@ -43,8 +43,6 @@ ISOLATED = (
 DROPPED = "{name} is dead: it is no longer in the member list, but has neither returned nor been forgotten"
 DROPPED_REMEDY = "start {name} again; if it is permanently gone, run: peernode forget {name}"
 MORE_DROPPED = "{count} more members are dead, and no longer in the member list"
-DROPPED_NAMED_MAX = 20
-"""How many dead members `health` names that are no longer in the member list. The roster can hold a whole fleet."""
 
 
 class MemberClaims(NodeClaims):
@@ -81,7 +79,7 @@ class MemberClaims(NodeClaims):
     def _dropped_member_findings(self) -> Iterator[NodeFinding]:
         """Report the dead members that the member list has dropped, but the roster still expects back."""
         names = Counter(row.entry.name for row in self._node.attendance(self._api.now()).values())
-        dead = sorted((entry.name, node) for node, entry in self._dead_dropped_members().items())
+        dead = sorted((entry.name, node) for node, entry in dead_dropped_members(self._api).items())
         for name, node in dead[:DROPPED_NAMED_MAX]:
             if names[name] == 1:
                 about = name
@@ -99,10 +97,6 @@ class MemberClaims(NodeClaims):
             yield problem(
                 "members", text, text, "to list them, run: peernode members --away 1m", is_public=True
             )
-
-    def _dead_dropped_members(self) -> dict[NodeId, RosterEntry]:
-        dropped = dropped_members(self._api).items()
-        return {node: entry for node, entry in dropped if not (entry.has_stopped or entry.is_outdated)}
 
     def completeness(self) -> tuple[str, str]:
         waiting = self._node.claims.first_sync_error
@@ -171,14 +165,21 @@ class MemberClaims(NodeClaims):
 
     def _comparison(self, survey: Survey, unasked: set[NodeId]) -> Comparison:
         in_shards, reasons = LagTotals(self._api), self._node.claims.sync_problems(survey)
-        if dead := sorted(entry.name for entry in self._dead_dropped_members().values()):
-            reasons.append(f"no report from {short_list(dead)}, which may have other writes")
+        dropped = {node: entry.name for node, entry in dead_dropped_members(self._api).items()}
+        if dropped:
+            reasons.append(
+                f"no report from {short_list(sorted(dropped.values()))}, which may have other writes"
+            )
         unlinked = {*survey.unreached} & {*self._node.indirect_peers}
         uncompared = unlinked | (unconfirmed_peers(self._api) & unasked)
         peers: dict[NodeId | None, SyncPeer] = {
             member.node: self._peer_view(member, in_shards, is_compared=member.node not in uncompared)
             for member in self._other_members()
         }
+        for node, name in dropped.items():
+            peers[node] = SyncPeer(
+                name=name, state="dead", behind=0, ahead=0, last_sync_ms=None, percent=None, compared=False
+            )
         return Comparison(reasons, peers, uncompared | unasked)
 
     def _peer_view(self, member: Member, shard_lag: LagTotals, *, is_compared: bool) -> SyncPeer:

@@ -14,7 +14,7 @@ from peernode.protocol.types import LinkId
 from ...api.api import Api
 from ...api.callbacks import result_of
 from ...limits import CLAIM_POLL_S, STOP_CHECK_S
-from ..surveys import survey_stores, unreachable_names
+from ..surveys import dead_dropped_names, survey_stores, unreachable_names
 
 
 class StandingReporter:
@@ -50,10 +50,11 @@ class StandingReporter:
     def _standing(self, survey: Survey) -> Standing:
         node, problem = self._api.node, ""
         ahead, unreached = node.claims.members_ahead(survey), node.claims.unreached_members(survey)
+        silent = [
+            node.label_of(peer) for peer in unreached if node.members[peer].state is not MemberState.LEFT
+        ]
         if ahead:
             problem = f"has not received all writes of {short_list(sorted(map(node.label_of, ahead)))}"
-        elif silent := [
-            node_id for node_id in unreached if node.members[node_id].state is not MemberState.LEFT
-        ]:
-            problem = f"gets no answer from {short_list(sorted(map(node.label_of, silent)))}"
+        elif names := sorted(silent + dead_dropped_names(self._api)):
+            problem = f"gets no answer from {short_list(names)}"
         return Standing(problem, bool(ahead), unreachable_names(self._api, survey))

@@ -5,9 +5,11 @@ import json
 import pytest
 
 from peernode import PeernodeError
+from peernode.bridges.replica_freshness import has_all_writes, keys_only_here, reaches_majority
 
 from ...waiting import wait_until
 from ..harness.daemons import Daemon, Daemons
+from ..harness.leaves import add_leaf
 from ..harness.patched_daemon import patched
 
 SHORT_DAY = patched("""
@@ -122,6 +124,33 @@ def test_claims_about_all_members_count_a_dropped_one(daemons: Daemons, tmp_path
         assert backup_notes("after") is None
         for method, name in REMOVALS:
             node.call(method, name=name, wait_ms=20)
+
+
+def test_keys_bridges_and_leaves_count_a_dropped_member(daemons: Daemons) -> None:
+    """No key is synced, no bridge has all writes and no leaf is in sync, as on the first day of the absence."""
+    a, b = daemons.start("ab")
+    leaf = add_leaf(daemons, a, "shop", "read --keyspace default")
+    b.kill()
+    await_away(a, "b")
+    let_a_day_pass(a)
+    await_dropped(a, "b")
+    with a.connect() as node, leaf.connect() as on_leaf:
+
+        def claims():
+            (key,) = node.call("sync.keys")["items"]
+            peers = [(peer["name"], peer["state"]) for peer in node.sync_status()["peers"]]
+            of_bridges = has_all_writes(node), reaches_majority(node), keys_only_here(node, "default")
+            return key["state"], key["missing"], peers, *of_bridges
+
+        node.put("key", "value")
+        assert claims() == ("not synced", ["b"], [("b", "dead")], False, False, 1)
+        wait_until(
+            lambda: on_leaf.sync_status()["reasons"] == ["the member a gets no answer from b"],
+            what="the leaf to name b",
+        )
+        assert daemons.command("forget", "b", "--node", "a").returncode == 0
+        assert claims() == ("synced", [], [], True, True, 0)
+        wait_until(lambda: on_leaf.sync_status()["in_sync"], what="the leaf to be in sync")
 
 
 def test_a_member_that_has_stopped_or_left_is_no_problem(daemons: Daemons) -> None:

@@ -33,7 +33,7 @@ from ....bridge_reports import (
     topic_of,
     unreadable_report_doubt,
 )
-from ....features.surveys import metered_names
+from ....features.surveys import dead_dropped_members, metered_names
 from ....limits import DASHBOARD_PATHS_MAX
 from ..api_adapter import call_for
 from ..messages import HttpError, HttpRequest
@@ -227,7 +227,7 @@ COMPARISONS = {"files": _compare_directories, "sql sync": _compare_tables}
 
 def _reaches_majority(api: Api) -> bool:
     states = [member.state for member in api.node.members.values() if member.state is not MemberState.LEFT]
-    return 2 * (states.count(MemberState.ALIVE) + 1) > len(states) + 1
+    return 2 * (states.count(MemberState.ALIVE) + 1) > len(states) + 1 + len(dead_dropped_members(api))
 
 
 def _row(report: Report) -> Report:
