@@ -1,8 +1,9 @@
 """Starts the pipelined requests of one connection for one key in the order of their arrival.
 
-Most requests take effect as they arrive. But a conditional write is executed by another member, and a plain write may
-wait for one (key_order.py). The connection's later requests for that key therefore wait for the response. Requests
-for other keys do not, because the tasks of an async client share a connection.
+Most requests take effect as they arrive. But a conditional write is executed by another member, a plain write may
+wait for one (key_order.py), and a read waits until its key's staged write is durable. The connection's later requests
+for that key therefore wait for the response. Requests for other keys do not, because the tasks of an async client
+share a connection. For the same reason, nothing waits for voters or a primary: local reads must work without them.
 """
 
 from enum import Enum, auto
@@ -28,6 +29,11 @@ class Path(Enum):
 
     DECIDER = auto()
     REPLICA = auto()
+    READ = auto()
+
+
+MAY_FOLLOW = {*((path, path) for path in Path), (Path.REPLICA, Path.READ)}
+"""The paths of a running request and of the next one, where that one can start at once."""
 
 
 class KeyQueue(msgspec.Struct):
@@ -39,7 +45,7 @@ class KeyQueue(msgspec.Struct):
 
 
 def in_request_order(method: MethodFunction, *, is_write: bool) -> MethodFunction:
-    """Return the form of an RPC method that does not overtake its connection's earlier writes of the same keys."""
+    """Return the form of an RPC method that does not overtake its connection's earlier requests for the same keys."""
 
     def ordered(api: Api, params: OrderedParams, respond: Responder[Any], sink: NotificationSink) -> None:
         may_be_overtaken = is_write and (
@@ -47,14 +53,20 @@ def in_request_order(method: MethodFunction, *, is_write: bool) -> MethodFunctio
         )
         if (sink.key_queues or may_be_overtaken) and (keys := named_keys(params)):
             OrderedRequest(api, method, params, keys, respond, sink, is_write=is_write).submit()
-        else:
+        elif is_write or not is_local_read(params):
             method(api, params, respond, sink)
+        else:
+            OrderedRequest(api, method, params, [], respond, sink, is_write=False).start_read()
 
     return ordered
 
 
 def has_condition(params: OrderedParams) -> TypeGuard[ConditionalParams]:
     return isinstance(params, ConditionalParams) and is_conditional(params)
+
+
+def is_local_read(params: OrderedParams) -> bool:
+    return getattr(params, "level", "local") == "local" and getattr(params, "max_lag_ms", None) is None
 
 
 def is_sharded(api: Api, params: OrderedParams) -> bool:
@@ -84,12 +96,21 @@ class OrderedRequest:
         self._respond, self._sink = respond, sink
         self._queues: dict[NamedKey, KeyQueue] = sink.key_queues
         self._names = [(params.keyspace, key) for key in keys]
-        self._is_unanswered_write, self._is_holding = is_write, False
+        self._is_write = is_write
+        self._is_answered = self._is_holding = False
 
     def submit(self) -> None:
         for name in self._names:
             self._queues.setdefault(name, KeyQueue()).waiting.append(self)
         self._advance(self._names[:1])
+
+    def start_read(self) -> None:
+        """Start a read on a connection without queues. It looks at its keys only if it has to hold them."""
+        self._method(self._api, self._params, self._on_response, self._sink)
+        if not self._is_answered:
+            self._is_holding = True
+            self._names = [(self._params.keyspace, key) for key in named_keys(self._params)]
+            self._queues.update((name, KeyQueue(1, Path.READ)) for name in self._names)
 
     def _advance(self, names: list[NamedKey]) -> None:
         """Start the requests that can start in these queues, and those that then can in any other."""
@@ -102,19 +123,19 @@ class OrderedRequest:
                 del self._queues[name]
 
     def _try_start(self) -> bool:
-        """Start the request if it is its turn. A write that could be overtaken holds its keys until its response."""
+        """Start the request if it is its turn. One that could be overtaken holds its keys until its response."""
         path, queues = self._path(), [self._queues[name] for name in self._names]
         for queue in queues:
-            if queue.waiting[0] is not self or (
-                queue.running_count and (path is None or path is not queue.path)
-            ):
+            if queue.waiting[0] is not self or (queue.running_count and (queue.path, path) not in MAY_FOLLOW):
                 return False
         for queue in queues:
             del queue.waiting[0]
             queue.running_count += 1
             queue.path = path
         self._method(self._api, self._params, self._on_response, self._sink)
-        self._is_holding = self._is_unanswered_write and (path is Path.REPLICA or self._has_undecided_key())
+        self._is_holding = not self._is_answered and (
+            path in (Path.REPLICA, Path.READ) or (self._is_write and self._has_undecided_key())
+        )
         if not self._is_holding:
             self._release()
         return True
@@ -122,6 +143,8 @@ class OrderedRequest:
     def _path(self) -> Path | None:
         """Return None for a request that can fall behind others, as a shard's condition does when it is repeated."""
         params = self._params
+        if not self._is_write:
+            return Path.READ if is_local_read(params) else None
         if is_sharded(self._api, params):
             return None if has_condition(params) or self._has_undecided_key() else Path.REPLICA
         is_ephemeral = isinstance(params, KvPut) and params.lives is not None  # its own node decides
@@ -132,7 +155,9 @@ class OrderedRequest:
         return KEY_ORDER.get(self._api).undecided_key(self._keys) is not None
 
     def _on_response(self, outcome: object) -> None:
-        self._is_unanswered_write = False
+        self._is_answered = True
+        if self._is_holding and callable(outcome) and any(self._queues[name].waiting for name in self._names):
+            outcome = outcome()  # the connection might read the key only after the next write
         self._respond(outcome)
         if self._is_holding:
             ROUTER.get(self._api).in_batch(self._finish)

@@ -197,8 +197,8 @@ def invoke(
 
 def is_free(api: Api, put: KvPut, sink: NotificationSink) -> bool:
     """Return whether a plain put need wait neither for a conditional write nor for an earlier request."""
-    return not api.node.conditions.is_used or (
-        (put.keyspace, put.key) not in sink.key_queues and KEY_ORDER.get(api).undecided_key([put.key]) is None
+    return (put.keyspace, put.key) not in sink.key_queues and (
+        not api.node.conditions.is_used or KEY_ORDER.get(api).undecided_key([put.key]) is None
     )
 
 

@@ -31,10 +31,7 @@ class StagedEntries:
         An entry in `by_full_key` is newer than the removal.
         """
         self._groups: dict[FullKey, set[bytes]] | None = None
-        """The keys of staged counter and sibling rows, by key prefix.
-
-        Built on first use, and reset to None when nothing is staged.
-        """
+        """The value of `groups`. It is built on first use, and reset to None when nothing is staged."""
         self.system_keys: set[bytes] = set()
         """The staged keys of the system keyspace, such as keyspace definitions.
 
@@ -152,13 +149,18 @@ class StagedEntries:
         self.system_keys -= {key for key in system_keys if (SYSTEM_KEYSPACE, key) not in by_full_key}
         return system_keys
 
-    def rows_with_prefix(self, keyspace: int, prefix: bytes) -> dict[bytes, Entry]:
-        """Return the staged counter or sibling rows, from any author, whose keys start with `prefix`."""
+    @property
+    def groups(self) -> dict[FullKey, set[bytes]]:
+        """The keys of the staged counter and sibling rows, by keyspace and key prefix."""
         if self._groups is None:
             self._groups = {}
             for entry in self.by_full_key.values():
                 _group(self._groups, entry)
-        keys = sorted(self._groups.get((keyspace, prefix[:GROUP_PREFIX_BYTES]), ()))
+        return self._groups
+
+    def rows_with_prefix(self, keyspace: int, prefix: bytes) -> dict[bytes, Entry]:
+        """Return the staged counter or sibling rows, from any author, whose keys start with `prefix`."""
+        keys = sorted(self.groups.get((keyspace, prefix[:GROUP_PREFIX_BYTES]), ()))
         return {key: self.by_full_key[keyspace, key] for key in keys if key.startswith(prefix)}
 
 

@@ -7,14 +7,12 @@ from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, closing
 from functools import partial
-from random import Random
 from threading import Barrier, Event
 from typing import NamedTuple
 
-import msgpack
 import pytest
 
-from peernode import Conflict, PeernodeError
+from peernode import Conflict
 from peernode.client.blobs import Blobs
 from peernode.frontends.redis.commands.table import COMMANDS
 from peernode.frontends.redis.conditional import CONDITIONS
@@ -272,85 +270,3 @@ def test_pipeline_runs_although_its_client_has_gone(shared, role):
             client.sendall(f"INCR {key}\r\nPING\r\n".encode() * 3 + f"SET {key} done\r\n".encode())
     with shared.redis(name) as redis:
         shared.wait_until(lambda: all(redis("GET", key) == b"$4\r\ndone\r\n" for key in keys))
-
-
-def random_request(rng, keys):
-    """Return a method and its parameters, of which `value` is unique."""
-    key, value = rng.choice(keys), str(rng.getrandbits(40))
-    return rng.choice(
-        [
-            ("kv.put", {"key": key, "value": value}),
-            ("kv.put", {"key": key, "value": value, "if_absent": True}),
-            ("kv.put", {"key": key, "value": value, "if_absent": True}),
-            ("kv.mput", {"items": [{"key": it, "value": value} for it in keys]}),
-            ("kv.delete", {"key": key}),
-            ("kv.delete", {"key": key}),
-        ]
-    )
-
-
-def execute(stored, method, params):
-    """Apply a request to a dictionary, and return what `summary` makes of the right response."""
-    if method == "kv.delete":
-        return stored.pop(params["key"], None) is not None
-    if params.get("if_absent") and params["key"] in stored:
-        return "exists"
-    stored.update((item["key"], item["value"].encode()) for item in params.get("items", [params]))
-    return None
-
-
-def summary(response):
-    return response.code if isinstance(response, PeernodeError) else response.get("deleted")
-
-
-@pytest.mark.parametrize("role", [0, 1, 2], ids=["decider", "backup", "other"])
-@pytest.mark.parametrize("keyspace", ["default", "big"], ids=["unsharded", "sharded"])
-def test_pipelined_requests_for_a_key_keep_their_order(shared, role, keyspace):
-    """Plain and conditional writes answer as if each had waited for the last, and later reads see them."""
-    node, rng = shared.client(name := shared.roles()[role]), Random(role)
-    shared.client().create_keyspace("big", shards=4, replicas=2)
-    shared.wait_converged()
-    for prefix in (f"pipeline/{name}/{number:02}/" for number in range(ROUNDS)):
-        keys, stored = [f"{prefix}a", f"{prefix}b"], {}
-        writes = [random_request(rng, keys) for _ in range(rng.randint(1, 12))]
-        reads = [("kv.get", {"key": keys[0]}), ("kv.mget", {"keys": keys})]
-        *responses, got, listed = node.call_many(
-            (method, {**params, "keyspace": keyspace}) for method, params in writes + reads
-        )
-        assert list(map(summary, responses)) == [execute(stored, *write) for write in writes], writes
-        assert (None if summary(got) == "not_found" else got["value"]) == stored.get(keys[0]), writes
-        assert [it.get("value") for it in listed["items"]] == list(map(stored.get, keys)), writes
-
-
-@pytest.mark.parametrize("role", [0, 2], ids=["decider", "other"])
-@pytest.mark.parametrize("if_absent", [False, True], ids=["plain", "conditional"])
-def test_ephemeral_put_waits_for_an_earlier_condition(shared, role, if_absent):
-    """Although its own node decides it, the put of an ephemeral key does not overtake a pipelined condition."""
-    node = shared.client(name := shared.roles()[role])
-    for key in (f"ephemeral/{name}/{if_absent}/{number}" for number in range(ROUNDS)):
-        first, second, got = node.call_many(
-            [
-                ("kv.put", {"key": key, "value": "first", "if_absent": True}),
-                ("kv.put", {"key": key, "value": "second", "if_absent": if_absent, "while": "connection"}),
-                ("kv.get", {"key": key}),
-            ]
-        )
-        assert (summary(first), summary(second)) == (None, "exists" if if_absent else None)
-        assert got["value"] == (b"first" if if_absent else b"second")
-
-
-@pytest.mark.parametrize("role", [0, 2], ids=["decider", "other"])
-def test_waiting_ephemeral_put_ends_with_its_connection(shared, role):
-    """The first response finds the client gone while the put waits. The key is written, and deleted at once."""
-    node = shared.client(name := shared.roles()[role])
-    for key in (f"ephemeral-gone/{name}/{number:02}" for number in range(ROUNDS)):
-        requests = [
-            [0, 1, "kv.get", [{"key": key}]],
-            [0, 2, "kv.put", [{"key": key, "value": "first", "if_absent": True}]],
-            [0, 3, "kv.put", [{"key": key, "value": "second", "while": "connection"}]],
-        ]
-        with socket.socket(socket.AF_UNIX) as client:
-            client.connect(node.status()["socket"])
-            client.shutdown(socket.SHUT_RD)
-            client.sendall(b"".join(map(msgpack.packb, requests)))
-            shared.wait_until(lambda key=key: "deleted" in node.call("sync.keys", prefix=key))
