@@ -142,12 +142,11 @@ class QueuedPull(msgspec.Struct, frozen=True):
     def vector(self, checkpoints: VectorCheckpoints) -> dict[Origin, int]:
         """Return the local version vector to send in the pull.
 
-        If `peer_origins` is set, the vector also lists those origins and earlier checkpoints explicitly, so that
-        the peer can interpret it.
+        If `peer_origins` is set, the vector also lists those origins, earlier checkpoints, and the origins of the
+        latest ones explicitly, so that the peer can interpret it even if it has written checkpoints of its own.
         """
-        earlier = (
-            islice(reversed(checkpoints.covered), CHECKPOINTS_ADVERTISED_MAX) if self.peer_origins else ()
-        )
+        recent = (reversed(checkpoints.covered), checkpoints.listed_origins()) if self.peer_origins else ()
+        earlier = (origin for origins in recent for origin in islice(origins, CHECKPOINTS_ADVERTISED_MAX))
         extra_heads = {origin: checkpoints.head_of(origin) for origin in (*earlier, *self.peer_origins)}
         return {origin: head for origin, head in extra_heads.items() if head} | dict(checkpoints.heads)
 

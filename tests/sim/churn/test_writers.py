@@ -106,6 +106,23 @@ def test_reconnected_node_does_not_resend_checkpointed_entries() -> None:
     assert cluster.sent_rows < 100
 
 
+@pytest.mark.parametrize("generations", [1, 3])
+def test_concurrent_checkpoints_do_not_resend_shared_entries(generations: int) -> None:
+    """Both sides of a partition write checkpoints, so neither vector shows the other side what is shared."""
+    cluster = ChurnCluster()
+    a, b = (cluster.start(name, disk_written_by(range(7), 50), sync_rows_max=20) for name in "ab")
+    cluster.isolate(b)
+    for generation in range(1, generations + 1):
+        for rig in (a, b) * 9:
+            cluster.visit(rig)
+        covered = [rig.node.components.replica.versions.checkpoints.covered for rig in (a, b)]
+        cluster.until(lambda covered=covered, count=generation: min(map(len, covered)) >= count)
+    cluster.sent_rows = 0
+    cluster.link(b, a)
+    cluster.until(lambda: b.node.queries.root_store.content == a.node.queries.root_store.content)
+    assert cluster.sent_rows < 7 * 50
+
+
 def test_interrupted_first_sync_resumes_within_checkpointed_origins() -> None:
     """An interrupted first sync resumes where it stopped, although the vector checkpoints have not arrived yet."""
     cluster, a = compacted_cluster(40, rows=50, sync_rows_max=30)
