@@ -96,8 +96,8 @@ class Storm:
                     for _ in getattr(self, fault)(victim) if fault else ():
                         producing.result()
                         self.await_progress()
-                        if number % 2:
-                            wait_until(lambda: self.is_empty(self.healthy), what="the jobs to be freed")
+                        while number % 2 and not self.is_empty(self.healthy):
+                            self.await_progress()
             wait_until(lambda: all(map(self.is_empty, range(3))), 300, "an empty queue")
             assert [worker.poll() for worker in self.workers] == [None] * 3
         finally:

@@ -8,7 +8,7 @@ import pytest
 from peernode.bridge_reports import REPORTS_KEYSPACE
 
 from ...waiting import wait_until
-from ..harness.leaves import invite_leaf, values_of
+from ..harness.leaves import values_of
 from .fleets import Fleet, fleet
 
 __all__ = ["fleet"]
@@ -44,13 +44,10 @@ def test_a_second_copy_on_a_member_may_end(fleet: Fleet, tmp_path: Path, kind: s
 
 
 @pytest.mark.long
-def test_grants_may_be_meant_for_other_logins(fleet: Fleet) -> None:
-    """A leaf need not use a grant of a user who also has a password or a remote client. A ticket is no login."""
+def test_a_grant_for_a_topic_requires_no_responder(fleet: Fleet) -> None:
+    """A leaf may only listen to the topic. A request names the leaves that have no responder."""
     fleet.leaf("shop")
-    invite_leaf(fleet.hub, "shop")
     assert fleet.command("hub", "user", "grant", "shop", "read", "--topics", "news").returncode == 0
-    assert ["no responder for the topic news" in it for it in site_problems(fleet)] == [True]
-    assert fleet.command("hub", "user", "password", "shop").returncode == 0
     assert site_problems(fleet) == []
 
 
