@@ -8,6 +8,7 @@ from typing import NamedTuple
 
 import pytest
 
+from ....waiting import wait_until
 from ...harness.daemons import daemons_in
 from ..servers import free_port
 from .installed import HERE, INSTALL_S_MAX, installed
@@ -74,6 +75,8 @@ def ended(
                 assert program.stdout is not None
                 program.stdout.readline()
             first.kill()
+            # A condition that is still sent to the dead decider has an unknown outcome.
+            wait_until(lambda: second.state_of("n1") == "dead", what="n2 to miss n1")
             outputs = {
                 name: program.communicate("killed\n", timeout=60)[0] for name, program in running.items()
             }
