@@ -22,12 +22,13 @@ def example(heading, installer):
 @pytest.mark.timeout(600)
 @pytest.mark.parametrize("installer", ["uv tool", "pipx"])
 def test_the_previous_release_replaces_this_one(installer, tmp_path, request):
-    """After today's wheel, the command with the changelog's commit installs 1.0.0, which runs its demo."""
+    """After today's wheel, the command with `--force` and the old commit installs 1.0.0, which runs its demo."""
     (wheel,) = request.getfixturevalue("archives").glob("*.whl")
     peernode = (
         run_installer(example("Install", installer).replace("SOURCE", str(wheel)), tmp_path) / "peernode"
     )
     assert run(peernode, "version", home=tmp_path) == f"peernode {VERSION}\n"
-    run_installer(example("Install another release", installer).replace("URL", ROOT.as_uri()), tmp_path)
+    *_, option, source = example("Install another release", "uv tool").replace("URL", ROOT.as_uri()).split()
+    run_installer(example("Install", installer).replace("SOURCE", f"{option} {source}"), tmp_path)
     assert run(peernode, "version", home=tmp_path) == "peernode 1.0.0\n"
     run(peernode, "demo", home=tmp_path)

@@ -36,6 +36,8 @@ TICK_S = 0.002
 IN_FLIGHT = 5
 """The number of commands that are sent just before a kill and count as unacknowledged."""
 FAULTS = ("none", "partition", "kill", "partition and kill")
+DECIDED = ("pop", "replace")
+"""The actions that depend on stored data, and so fail while the member that decides conditions is unreachable."""
 WEIGHTS = {"add": 120, "remove": 35, "take": 20, "delete": 4, "replace": 4, "expire": 2, "persist": 2}
 
 HOST_CLOCK = patched(
@@ -101,6 +103,9 @@ def draw(rng: Random, source: str) -> Step:
 def record(step: Step, replies: list[bytes]) -> None:
     """Store the replies to a step, and narrow its possible effect to the one that they confirm."""
     step.replies, reply = replies, replies[-1]
+    if step.action in DECIDED and b"nothing was done" in reply:
+        step.effect = {}
+        return
     assert not any(it.startswith(b"-") or b"\r\n-" in it for it in replies), step
     if step.action == "pop":
         step.effect = dict.fromkeys(strings(reply)[:1])
@@ -199,7 +204,10 @@ class Cluster:
 
     def _run(self, redis: RespClient, step: Step) -> None:
         step.earliest_s = time.time()
-        record(step, redis.ask(*step.requests))
+        replies = redis.ask(*step.requests)
+        if step.action in DECIDED and b"may or may not have been applied" in replies[-1]:
+            return  # its decider has been killed, so it counts as unanswered
+        record(step, replies)
         step.latest_s = time.time() + TICK_S
 
     def settle(self) -> State:
