@@ -48,6 +48,13 @@ def test_a_grant_for_a_topic_requires_no_responder(fleet: Fleet) -> None:
     """A leaf may only listen to the topic. A request names the leaves that have no responder."""
     fleet.leaf("shop")
     assert fleet.command("hub", "user", "grant", "shop", "read", "--topics", "news").returncode == 0
+    with fleet.hub.connect() as owner:
+
+        def has_grant_arrived() -> bool:
+            results = owner.request_members("news", all=True)
+            return {result.member: result.status for result in results}.get("shop") == "no_responder"
+
+        wait_until(has_grant_arrived)
     assert site_problems(fleet) == []
 
 
