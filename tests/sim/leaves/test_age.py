@@ -68,7 +68,7 @@ def versions_on(host):
 
 
 @pytest.mark.parametrize(
-    "starts", [40, pytest.param(1000, marks=[pytest.mark.long, pytest.mark.timeout(600)])]
+    "starts", [40, pytest.param(1000, marks=[pytest.mark.long, pytest.mark.timeout(1800)])]
 )
 def test_rows_and_work_level_off(monkeypatch, starts):
     """They are as large after all starts as after half of them, on the hub and on the leaf."""

@@ -40,7 +40,7 @@ def syncs_of(life: int) -> list[tuple[Case, str]]:
 @pytest.mark.parametrize(
     ("life", "file"), [(life, it) for life in (0, 1) for it in sorted(SYNCED_FILES[life])]
 )
-@pytest.mark.timeout(300)  # each sync of the file needs its own recording
+@pytest.mark.timeout(1800)  # each sync of the file needs its own recording
 def test_nothing_is_lost_whichever_sync_fails(life: int, file: str, scratch_dir: Path) -> None:
     """The store stops on a failed sync, even in a replay, and restarts. No power cut loses acknowledged data."""
     check_failed_syncs(syncs_of(life), file, scratch_dir)

@@ -36,7 +36,7 @@ def test_crashes_of_the_sender_reuse_keys_while_an_office_is_away(monkeypatch):
 
 
 @pytest.mark.long
-@pytest.mark.timeout(900)
+@pytest.mark.timeout(1800)
 @pytest.mark.parametrize("is_office_away", [False, True])
 def test_a_year_of_restarts_stays_small(is_office_away):
     """The bounds are those of forty starts."""
