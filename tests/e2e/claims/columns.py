@@ -242,11 +242,14 @@ def check_ok_to_stop(bed: Testbed, name: str) -> None:
 
 
 def ok_to_stop_obstacle(bed: Testbed, name: str) -> object:
-    """The answer is yes. Only the one hub of sites behind NAT, or a failover writer, adds a warning."""
+    """The answer is yes. Only the one member that is not behind NAT, or a failover writer, adds a warning."""
     result = bed.command(name, "ok-to-stop")
-    warning = ""
-    if name == bed.truth.hub:
-        warning = r"  warning: .* no other member can relay\n(  warning: conditional requests would be refused.*\n)?"
+    warning = r"  warning: .* no other member can relay\n" if name == bed.truth.hub else ""
+    if name in (
+        bed.truth.hub,
+        bed.truth.outsider,
+    ):  # it hands the role of the decider to no member behind NAT
+        warning += r"(  warning: conditional requests would be refused.*\n)?"
     kept = re.escape(str(bed.home / name / "kept.db"))
     warning += rf"(  warning: `sql keep {kept}`: this node is the writer, .*\n)?"
     is_yes = result.returncode == 0 and re.fullmatch(f"ok to stop\n{warning}", result.stdout)

@@ -58,6 +58,7 @@ def hub_that_some_cannot_dial(bed: Testbed) -> Moments:
 def site_of_two_machines(bed: Testbed) -> Moments:
     """The replicas can dial each other and the hub, which can dial neither."""
     use_names(bed, "ab", {"a": "ab", "b": "ab", "c": ""})
+    bed.truth.outsider = "c"
     bed.form()
     bed.cut("c", "ab")
     bed.write("ab")

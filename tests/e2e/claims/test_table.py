@@ -90,7 +90,9 @@ def end_fault(bed: Testbed) -> Truth:
     """Forget the fault, of which nothing may remain but the writes, and the NAT of sites."""
     truth = bed.truth
     assert not truth.down and not truth.cuts, "the fault has not ended"
-    bed.truth = Truth(truth.members, truth.replicas, batches=truth.batches, hub=truth.hub)
+    bed.truth = Truth(
+        truth.members, truth.replicas, batches=truth.batches, hub=truth.hub, outsider=truth.outsider
+    )
     bed.truth.spread()
     return truth
 

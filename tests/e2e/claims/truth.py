@@ -42,6 +42,8 @@ class Truth:
     cuts: set[frozenset[str]] = field(default_factory=set)
     hub: str = ""
     """The only member that the others can dial, if they are behind NAT."""
+    outsider: str = ""
+    """The only member outside a site behind NAT, if the members of that site need no hub to reach each other."""
     full: set[str] = field(default_factory=set)
     filling: set[str] = field(default_factory=set)
     """The members that cannot yet have a complete copy of everything that they should hold."""
