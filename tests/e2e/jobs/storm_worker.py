@@ -1,11 +1,11 @@
-"""A worker that appends the data of each job to a file. Usage: SOCKET FILE [acknowledges-first]"""
+"""A worker that appends the data of each job to a file. Usage: SOCKET FILE LEASE [acknowledges-first]"""
 
 import os
 import sys
 
 import peernode
 
-socket, path, *mutation = sys.argv[1:]
+socket, path, lease, *mutation = sys.argv[1:]
 log = os.open(path, os.O_WRONLY | os.O_APPEND | os.O_CREAT)
 done = []
 
@@ -17,4 +17,5 @@ def handle(job):
         done.clear()
 
 
-peernode.connect_sync(socket, lazy=True).queue("storm").work(handle, lease=2, tries=1000, backoff=0)
+queue = peernode.connect_sync(socket, lazy=True).queue("storm")
+queue.work(handle, lease=None if lease == "default" else float(lease), tries=1000, backoff=0)

@@ -25,9 +25,9 @@ FAULTS = ("kill_worker", "freeze_worker", "kill_node", "partition")
 
 
 class Storm:
-    def __init__(self, daemons, seed, *mutation):
+    def __init__(self, daemons, seed, *mutation, lease="2"):
         self.members = daemons.start("abc", may_be_cut=True)
-        self.random, self.mutation = Random(seed), mutation
+        self.random, self.worker_options = Random(seed), (lease, *mutation)
         self.log = daemons.home / "runs"
         self.log.touch()
         self.accepted = []
@@ -37,7 +37,7 @@ class Storm:
 
     def start_worker(self, index):
         member, program = self.members[index], Path(__file__).with_name("storm_worker.py")
-        words = [sys.executable, "-P", program, member.directory / "sock", self.log, *self.mutation]
+        words = [sys.executable, "-P", program, member.directory / "sock", self.log, *self.worker_options]
         return subprocess.Popen(words, env=environment(member.home), stderr=subprocess.DEVNULL)
 
     def produce(self, index, count):
@@ -128,8 +128,8 @@ def test_none_of_100_000_jobs_is_lost(daemons, seed):
 
 @pytest.mark.long
 def test_no_job_runs_twice_without_a_fault(daemons):
-    """Three workers compete for the jobs."""
-    assert Storm(daemons, 1).play([None] * 4, 20_000) == 0, "J2"
+    """Three workers compete for the jobs. A pause that outlasts a lease is a fault, so theirs is the default."""
+    assert Storm(daemons, 1, lease="default").play([None] * 4, 20_000) == 0, "J2"
 
 
 @pytest.mark.long
