@@ -1,11 +1,10 @@
 """A session token stays short however often the replicas of its shards restart, on whole daemons in virtual time."""
 
-from types import SimpleNamespace
-
 import pytest
 import trio
 
 from peernode.api.session_tokens import decode_session_token
+from peernode.api.subscriptions import NotificationSink
 from peernode.client.session_token import merge_tokens
 from peernode.features.sharding import routing, token_pruning
 from peernode.frontends.dispatch import METHODS
@@ -46,7 +45,7 @@ class Frontends:
     async def token(self, host: Host, name: str, **params: object) -> str:
         """Return the token of the response, which may be the error `not_found`."""
         send, receive = trio.open_memory_channel[object](1)
-        method, sink = METHODS[name], SimpleNamespace(login=None, user="")
+        method, sink = METHODS[name], NotificationSink(lambda *_: None)
         method.call(self.api_of(host), parse_params(method.params, params), send.send_nowait, sink)
         response = await receive.receive()
         response = response() if callable(response) else response
