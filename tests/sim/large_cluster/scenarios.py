@@ -69,6 +69,17 @@ class Cluster(Simulation):
         self.start_converged()
         self.advance(WARM_UP_S)
 
+    def finish_starting(self) -> None:
+        """Wait until the links that the election of a decider has opened are closed again."""
+        self.advance(self.machines[0].config.idle_link_s)
+
+    def has_probed_all_addresses(self) -> bool:
+        """Return whether each node has reached those that it observes. Nodes that start together put that off."""
+        memberships = [machine.node.components.membership for machine in self.live if machine.node]
+        return all(
+            it.table.members[node].is_dialable for it in memberships for node in it.dialer.overlay.observed
+        )
+
     def on_change(self, machine: Machine, change: MemberChanged) -> None:
         subject = self.by_id[change.node]
         if change.state != MemberState.DEAD:
@@ -134,9 +145,10 @@ def join(seed: int, size: int) -> Outcome:
 def crash(seed: int, size: int) -> Outcome:
     """Check that all nodes detect a killed process within 0.5 s, and a powered-off machine within 2 s.
 
-    No other node may be declared dead.
+    No other node may be declared dead. A refused connection proves a crash only at an address that has answered.
     """
     outcome, cluster = Outcome("crash", size, seed), Cluster(seed, size)
+    outcome.within("probed", cluster.until(cluster.has_probed_all_addresses, 60.0, 1.0), 60.0)
     for kind, has_power, bound_s in (("killed", True, 0.5), ("vanished", False, 2.0)):
         victim = cluster.rng.choice(cluster.live)
         cluster.kill(victim, power=has_power)
@@ -195,14 +207,22 @@ def leave(seed: int, size: int) -> Outcome:
 
 
 def traffic(seed: int, size: int) -> Outcome:
-    """Measure how many bytes per second an idle node sends, and check its number of links."""
+    """Measure how many bytes per second an idle node sends, and check its number of links.
+
+    The decider, its backup and its arbiter also keep links to each other.
+    """
     outcome, cluster = Outcome("traffic", size, seed), Cluster(seed, size)
+    cluster.finish_starting()
     before = sum(machine.sent_bytes for machine in cluster.machines)
     cluster.advance(5.0)
     sent = sum(machine.sent_bytes for machine in cluster.machines) - before
     outcome.metrics["B/s"] = sent / size / 5
     outcome.metrics["links"] = max(len(machine.endpoints) for machine in cluster.machines)
-    outcome.require(outcome.metrics["links"] <= 2 * RINGS, "too many links")
+    view = cluster.machines[0].node.components.conditions.views.current
+    holders = {cluster.by_id[holder.node] for holder in (view.decider, view.backup, view.arbiter)}
+    for machine in cluster.machines:
+        links_max = 2 * RINGS + (len(holders) - 1 if machine in holders else 0)
+        outcome.require(len(machine.endpoints) <= links_max, f"{machine.name} has too many links")
     return outcome
 
 
@@ -212,6 +232,7 @@ def broadcast(seed: int, size: int) -> Outcome:
     Each message must reach every node in at most 8 hops, with few duplicates.
     """
     outcome, cluster = Outcome("broadcast", size, seed), Cluster(seed, size)
+    cluster.finish_starting()
 
     def duplicates() -> int:
         return sum(machine.node.components.gossip.duplicates for machine in cluster.live if machine.node)
