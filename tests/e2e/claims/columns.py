@@ -245,10 +245,8 @@ def ok_to_stop_obstacle(bed: Testbed, name: str) -> object:
     """The answer is yes. Only the one member that is not behind NAT, or a failover writer, adds a warning."""
     result = bed.command(name, "ok-to-stop")
     warning = r"  warning: .* no other member can relay\n" if name == bed.truth.hub else ""
-    if name in (
-        bed.truth.hub,
-        bed.truth.outsider,
-    ):  # it hands the role of the decider to no member behind NAT
+    if name in (bed.truth.hub, bed.truth.outsider):
+        # Such a member hands the role of the decider to no member behind NAT.
         warning += r"(  warning: conditional requests would be refused.*\n)?"
     kept = re.escape(str(bed.home / name / "kept.db"))
     warning += rf"(  warning: `sql keep {kept}`: this node is the writer, .*\n)?"

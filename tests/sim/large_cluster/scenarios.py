@@ -14,6 +14,7 @@ from msgspec.structs import replace
 from peernode.protocol.core.effects import Invalidated, MemberChanged
 from peernode.protocol.invalidation import Invalidate
 from peernode.protocol.lifecycle.drain import Leave
+from peernode.protocol.limits import NEEDED_LINKS_MAX
 from peernode.protocol.membership.table import MemberState
 from peernode.protocol.membership.topology.rings import RINGS
 
@@ -70,7 +71,7 @@ class Cluster(Simulation):
         self.advance(WARM_UP_S)
 
     def finish_starting(self) -> None:
-        """Wait until the links that the election of a decider has opened are closed again."""
+        """Advance by the time for which the links that the election of a decider has opened stay open."""
         self.advance(self.machines[0].config.idle_link_s)
 
     def has_probed_all_addresses(self) -> bool:
@@ -128,6 +129,30 @@ class Cluster(Simulation):
             m.node is not None and len(m.node.components.membership.table.members) >= len(live) - 1
             for m in live
         ) and self.all_report(MemberState.ALIVE, live)
+
+
+def start(seed: int, size: int) -> Outcome:
+    """Check a cluster whose members have just started together.
+
+    All must know the same decider, even if it could not keep a link to each member that it had to ask. Although
+    addresses are not probed yet, all must detect a killed process within 2 s, and a broadcast must reach them.
+    """
+    outcome, cluster = Outcome("start", size, seed), Cluster(seed, size)
+    views = [machine.node.components.conditions.views.current for machine in cluster.machines]
+    deciders = {view and view.decider.node for view in views}
+    outcome.require(len(deciders) == 1 and None not in deciders, "the members do not agree on a decider")
+    outcome.metrics["links"] = max(len(machine.endpoints) for machine in cluster.machines)
+    outcome.require(
+        outcome.metrics["links"] <= 2 * RINGS + NEEDED_LINKS_MAX + 2, "a member has too many links"
+    )
+    victim = cluster.rng.choice(cluster.live)
+    cluster.kill(victim)
+    subject = cluster.broadcast(cluster.live[0])
+    outcome.within("killed", cluster.until(lambda: cluster.all_report(MemberState.DEAD, [victim]), 5.0), 2.0)
+    cluster.advance(0.5)
+    outcome.require(cluster.hops[subject].keys() >= set(cluster.live), "not every member was reached")
+    outcome.require(not cluster.false_positives, "\n".join(cluster.false_positives[:3]))
+    return outcome
 
 
 def join(seed: int, size: int) -> Outcome:
@@ -394,7 +419,7 @@ STARVED = {
 }
 SCENARIOS: dict[str, Callable[[int, int], Outcome]] = {
     scenario.__name__: scenario
-    for scenario in (join, crash, split, leave, traffic, broadcast, collapse, remnant, grow, restart)
+    for scenario in (start, join, crash, split, leave, traffic, broadcast, collapse, remnant, grow, restart)
 } | {
     "split30%": partial(split, part=0.3, for_s=10.0),
     "stall": stall,
