@@ -57,8 +57,8 @@ class FastGetHandler:
             kind, request_id, method, (params,) = message
             if method != "kv.get" or kind != 0:
                 return None
-            count, token = len(params), params.get("after")
-            if token is not None:
+            count, token = len(params), None
+            if count > 1 and (token := params.get("after")) is not None:
                 # A pending write may still be waiting for its own token, and must not be overtaken.
                 if has_pending or not self._has_reached(token):
                     return None
@@ -78,18 +78,25 @@ class FastGetHandler:
                 return None
         if has_pending:
             self._puts.submit()
-        result: object = self._cache.get(keyspace, key)
-        if result is None:
+        cached = self._cache.get(keyspace, key)
+        if cached is None:
             if type(request_id) is not int or (result := self._read(keyspace, key)) is None:
                 return None
-        elif self._shared.metrics is not None:
-            self._shared.metrics.cached_calls[method] += 1
+            return self._respond(request_id, result, token is not None)
         self._shared.requests += 1
-        if isinstance(result, msgspec.Raw):
-            if token is None:
-                return RESPONSE, request_id, None, result
+        if self._shared.metrics is not None:
+            self._shared.metrics.cached_calls[method] += 1
+        if token is None:
+            return RESPONSE, request_id, None, cached
+        return self._respond(request_id, cached, wants_token=True)
+
+    def _respond(self, request_id: int, result: object, wants_token: bool) -> Message:
+        """Build the response to a read. An error always carries the session token, and a result only on request."""
+        if wants_token and isinstance(result, msgspec.Raw):
             result = msgspec.msgpack.decode(result)
-        return response(request_id, with_token(self._api, result, token is not None))
+        if wants_token or isinstance(result, RequestError):
+            result = with_token(self._api, result, wants_token)
+        return response(request_id, result)
 
     def _has_reached(self, token: object) -> bool:
         """Return whether this node has all writes of a token. Only the shards' replicas can tell that for shards."""
@@ -114,6 +121,7 @@ class FastGetHandler:
         ):
             return None  # the root store rejects the name, and regular dispatch finds the shard
         self.misses += 1
+        self._shared.requests += 1
         if self._shared.metrics is not None:
             self._shared.metrics.record_immediate(
                 "kv.get", result.code if isinstance(result, RequestError) else OK
