@@ -21,19 +21,19 @@ from ..topology import MemberReports, Topology, TopologyView, describe, make_fin
 CHECKS = {
     "members": "all members are alive",
     "ports": "the members that responded accept connections from each other",
-    "network": "no link is slow or loses packets",
-    "address": "all advertised addresses are correct",
-    "clock": "the members' clocks agree",
+    "network": "no examined link is slow or loses packets",
+    "address": "the examined members advertise correct addresses",
+    "clock": "the examined members' clocks agree",
     "versions": "all members run the same version",
-    "key files": "all key files exist and are private",
-    "disk": "all disks are fast enough and have free space",
-    "sync": "all replicas are equal or catching up",
+    "key files": "the examined members' key files exist and are private",
+    "disk": "the examined disks are fast enough and have free space",
+    "sync": "the examined replicas are equal or catching up",
     "keyspaces": "all keyspaces are available",
-    "transactions": "no transaction is stuck",
-    "clients": "every node can accept more clients",
-    "bridges": "no `files` or `sql` command is stuck",
+    "transactions": "no transaction is stuck on the examined members",
+    "clients": "the examined members can accept more clients",
+    "bridges": "no examined `files` or `sql` command is stuck",
 }
-"""For each check, the message that is printed if the check passes."""
+"""For each check, the message that is printed if the check passes. Only members that respond are examined."""
 PORTS_WITH_NAT = "the members that responded and are not behind NAT accept connections"
 LEAF_CHECKS = {
     "members": "this leaf is connected to a member; run `doctor` there to test the cluster",

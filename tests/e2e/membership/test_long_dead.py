@@ -66,6 +66,8 @@ def test_a_dead_member_is_a_problem_until_it_returns_or_is_forgotten(daemons: Da
     doctor = daemons.command("doctor", "--node", "a", "--json")
     assert (doctor.returncode, json.loads(doctor.stdout)["healthy"]) == (8, False)
     assert doctor.stdout.count("peernode forget c") == 1
+    printed = daemons.command("doctor", "--node", "a").stdout
+    assert "the examined replicas are equal" in printed and printed.endswith("examined: a, b\n")
     assert b.terminate() == 0
     await_reported(b.start(), "c")
 
