@@ -20,7 +20,7 @@ from ...keyspaces.definitions import KeyspaceDefinition
 from ...keyspaces.index import Keyspaces
 from ...keyspaces.policies import PRIMARY
 from ...keyspaces.primary_lease_record import PrimaryLease
-from ...kv.keyspace_admin import find_members
+from ...kv.keyspace_admin import find_candidates
 from ...kv.write_validation import check_item
 from ...links.peer import PeerLink
 from ...membership.membership import Membership
@@ -143,7 +143,7 @@ class Primaries(Component):
         If another node acquires the lease in the meantime, the transfer is retried until the request times out.
         """
         definition = self._resolve(request.name)
-        candidates = find_members(self._membership.voter_candidates(), (request.node,))
+        candidates = find_candidates(self._membership.voter_candidates(), (request.node,))
         if isinstance(definition, RequestError) or isinstance(candidates, RequestError):
             error = definition if isinstance(definition, RequestError) else candidates
             assert isinstance(error, RequestError)

@@ -175,3 +175,20 @@ def test_concurrent_definitions_conflict_until_one_is_kept(daemons: Daemons) -> 
 def value(client: Client, key: str, keyspace: str) -> bytes | None:
     item = client.get(key, keyspace=keyspace)
     return item.value if item is not None else None
+
+
+def test_a_stopped_member_is_not_reported_as_unknown(daemons: Daemons) -> None:
+    """Each command that gives a role to a member says that it may be stopped, because `members` still lists it."""
+    a, _, c = daemons.start("abc")
+    assert command(daemons, "keyspace", "create", "stock", "--policy", "primary", "--voters", "a")[0] == 0
+    assert c.terminate() == 0
+    with a.connect() as client:
+        wait_until(lambda: any(member["state"] == "left" for member in client.members()))
+    for arguments in (
+        ("create", "bank", "--policy", "coordinated", "--voters", "a,b,c"),
+        ("voters", "stock", "a,b,c"),
+        ("primary", "stock", "c"),
+    ):
+        result = daemons.command("keyspace", *arguments, "--node", "a")
+        assert result.returncode == 3
+        assert "no member is called 'c', or it has been stopped" in result.stderr
