@@ -16,7 +16,10 @@ while not (mirror.is_current and mirror):
     time.sleep(0.01)
 
 def are_others_waiting():
-    states = [open(path).read().rpartition(")")[2].split()[0] for path in glob.glob("/proc/self/task/*/stat")]
+    try:
+        states = [open(it).read().rpartition(")")[2].split()[0] for it in glob.glob("/proc/self/task/*/stat")]
+    except FileNotFoundError, ProcessLookupError:
+        return False  # A thread has just ended.
     places = {frame.f_code.co_name for frame in sys._current_frames().values()}
     return len(states) - states.count("S") == 1 and places <= WAITS
 
