@@ -24,7 +24,7 @@ CHECKS = {
     "network": "no examined link is slow or loses packets",
     "address": "the examined members advertise correct addresses",
     "clock": "the examined members' clocks agree",
-    "versions": "all members run the same version",
+    "versions": "the members that have not left run the same version",
     "key files": "the examined members' key files exist and are private",
     "disk": "the examined disks are fast enough and have free space",
     "sync": "the examined replicas are equal or catching up",

@@ -81,7 +81,9 @@ def watch_rows(node: Client, ask: tuple[str, ...]) -> list[Row]:
     """Return a row for each member that has not left. `age_ms` is None unless it has an older report."""
     reports = watch_reports(node, ask)
     if unknown := sorted({*ask} - {member["name"] for member, _ in reports}):
-        raise NotFound(f"no member is named {unknown[0]}", hint="see peernode members")
+        raise NotFound(
+            f"no member is named {unknown[0]}, or it has been stopped", hint="see peernode members"
+        )
     rows = []
     for member, report in reports:
         row: Row = {"age_ms": None, **row_of(member, report)}

@@ -178,7 +178,7 @@ def value(client: Client, key: str, keyspace: str) -> bytes | None:
 
 
 def test_a_stopped_member_is_not_reported_as_unknown(daemons: Daemons) -> None:
-    """Each command that gives a role to a member says that it may be stopped, because `members` still lists it."""
+    """Commands that need a running member say that it may be stopped, because `members` still lists it."""
     a, _, c = daemons.start("abc")
     assert command(daemons, "keyspace", "create", "stock", "--policy", "primary", "--voters", "a")[0] == 0
     assert c.terminate() == 0
@@ -192,3 +192,5 @@ def test_a_stopped_member_is_not_reported_as_unknown(daemons: Daemons) -> None:
         result = daemons.command("keyspace", *arguments, "--node", "a")
         assert result.returncode == 3
         assert "no member is called 'c', or it has been stopped" in result.stderr
+    result = daemons.command("top", "--ask", "c", "--count", "1", "--node", "a")
+    assert "no member is named c, or it has been stopped" in result.stderr
