@@ -22,6 +22,7 @@ from ..e2e.bridges.keep import rows, write
 from ..e2e.bridges.running import NODES, BridgeProcess, Bridges, pause_for, three_nodes
 from ..e2e.bridges.sync import SCHEMA
 from ..waiting import wait_until
+from . import servers
 
 TIMEOUT_S = 1200.0
 CHANGES = 200
@@ -31,8 +32,7 @@ APPLICATIONS: list[sqlite3.Connection] = []
 
 
 def cpu_s(bridges: list[BridgeProcess]) -> float:
-    threads = (it for bridge in bridges for it in Path(f"/proc/{bridge.process.pid}/task").iterdir())
-    return sum(int((it / "schedstat").read_text().split()[0]) for it in threads) / 1e9
+    return sum(servers.cpu_s(it.process.pid) for it in bridges)
 
 
 def seconds_until(condition: Callable[[], object], interval_s: float = 0.002) -> float:

@@ -21,6 +21,7 @@ from ..e2e.redis.resp import RespClient
 from ..e2e.redis.servers import free_port
 from ..release import SCHEMA_5
 from ..release.released import extract_commit, released
+from .servers import cpu_s
 
 SMALL, ROUNDS, CALLS, RATIO_MAX = 1000, 15, 200, 2
 rng = Random(1)
@@ -40,16 +41,12 @@ COMMANDS: dict[str, Callable[[int], tuple]] = {
 """Builds each measured command for a sorted set of a given size. The size is also the set's key."""
 
 
-def cpu_ns(daemon: Daemon) -> int:
-    return sum(int(it.read_text().split()[0]) for it in Path(f"/proc/{daemon.pid}/task").glob("*/schedstat"))
-
-
 def cost_us(daemon: Daemon, redis: RespClient, request: Callable[[], tuple]) -> float:
-    began_ns = cpu_ns(daemon)
+    began_s = cpu_s(daemon.pid)
     for _ in range(CALLS):
         reply = redis(*(words := request()))
         assert not reply.startswith((b"-", b"$-1", b"*0")) and (words[0], reply) != ("DEL", b":0\r\n"), reply
-    return (cpu_ns(daemon) - began_ns) / CALLS / 1000
+    return (cpu_s(daemon.pid) - began_s) / CALLS * 1e6
 
 
 def compare(name: str, base: Case, case: Case) -> float:

@@ -14,6 +14,7 @@ from random import Random
 from ..e2e.bridges.keep import rows
 from ..e2e.bridges.running import NODES, Bridges, pause_for, three_nodes
 from .bridges import seconds_until
+from .servers import cpu_s
 
 ROWS = 100_000
 SALE = "INSERT INTO sale (item, cents, note) VALUES (abs(random() % 999), abs(random() % 9999), 'card ' || random())"
@@ -23,10 +24,6 @@ WORKLOADS = {
     "8 updates of every row": (8, 1.0, "UPDATE sale SET cents = cents + 1"),
 }
 """The number of commits, the seconds between them, and the statement."""
-
-
-def cpu_s(pid: int) -> float:
-    return sum(int(it.read_text().split()[0]) for it in Path(f"/proc/{pid}/task").glob("*/schedstat")) / 1e9
 
 
 def measure(bridges: Bridges) -> None:
